@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from sparkdl.comm.transport.mesh import Mesh
-from sparkdl.train.gradient import ShardWorker
+from sparkdl.train.step.gradient import ShardWorker
 
 __all__ = ["Paced", "paced", "sent_bytes"]
 

@@ -72,8 +72,8 @@ def _megabytes() -> float:
 def _ours(entry: Any, x: Any, y: Any, threads: int) -> Callable[[], object]:
     """One update by sparkdl, as a worker makes it."""
     from sparkdl import nn, optim
-    from sparkdl.train import memory
-    from sparkdl.train.threads import Threads
+    from sparkdl.train.step import allocator as memory
+    from sparkdl.train.step.threads import Threads
 
     memory.hold()
     shared = Threads(threads)

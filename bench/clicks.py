@@ -31,8 +31,9 @@ import sparkdl
 from sparkdl.data import Category
 from sparkdl.optim import Adam
 from sparkdl.strategies import STRATEGIES
-from sparkdl.train import Callback, Run, TimeBudget, tables
+from sparkdl.train import Callback, Run, TimeBudget
 from sparkdl.train.metrics import AUC
+from sparkdl.train.sparse import embedding_tables as tables
 
 __all__ = ["main"]
 

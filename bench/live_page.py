@@ -16,7 +16,7 @@ from typing import Any
 
 import sparkdl
 from sparkdl import nn, optim
-from sparkdl.api import display
+from sparkdl.api.training import display
 from sparkdl.dashboard.collector import Collector
 from sparkdl.train import Callback, Progress, Training
 

@@ -38,11 +38,11 @@ from typing import Any
 from _shop import Lake, Truth
 from pyspark.sql import SparkSession
 
-from sparkdl.api.configured import fit_config
+from sparkdl.api.training.from_config import fit_config
 from sparkdl.config import Config, load
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake import Night, retrain
-from sparkdl.lake.registry import Registry
+from sparkdl.lake.registry.store import Registry
 from sparkdl.storage.files import LocalFiles
 
 __all__ = ["main"]

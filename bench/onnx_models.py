@@ -27,7 +27,7 @@ from _torch_nets import NETS
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from sparkdl.nn.onnx import from_onnx
-from tests.onnx_cases import claimed, outputs, refusals
+from tests.support.onnx_cases import claimed, outputs, refusals
 
 __all__ = ["WAYS", "cases", "exported", "main", "nets", "stripped"]
 

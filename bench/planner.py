@@ -23,7 +23,7 @@ os.environ["PYSPARK_PYTHON"] = sys.executable
 from pyspark.sql import SparkSession
 from report import Row, arguments, report
 
-from sparkdl.api.configured import fit_config
+from sparkdl.api.training.from_config import fit_config
 from sparkdl.cli.job import sources
 from sparkdl.config import from_dict
 from sparkdl.planner.scaling import rows_under

@@ -38,7 +38,7 @@ from pyspark.sql import types as T
 from report import Row, arguments, report
 
 import sparkdl
-from sparkdl.api.arrow_function import arrow_function
+from sparkdl.api.inference.arrow_function import arrow_function
 from sparkdl.nn import zoo
 
 __all__ = ["main"]
@@ -68,7 +68,7 @@ def of_income() -> Case:
     """The default network for tables, of the size that it has for 10,000 rows or more."""
     table = pc.read_csv(INCOME)
     spec = sparkdl.DataSpec(tuple(name for name in table.column_names if name != "income"), "income")
-    recipe = sparkdl.api.recipes.TabularRecipe({"members": 4, "hidden": 128})
+    recipe = sparkdl.api.training.presets.TabularRecipe({"members": 4, "hidden": 128})
     return Case(sparkdl.fit(table, recipe, spec, training=sparkdl.Training(epochs=1), workers=1), table, 200_000)
 
 
@@ -135,7 +135,7 @@ def queries(case: Case, df: DataFrame, path: str) -> dict[str, DataFrame]:
     )
     predictors = {"theirs": partial(onnx_predictor, path, names)}
     predictors["theirs without"] = partial(constant_predictor, len(model.classes), len(names))
-    with mock.patch("sparkdl.api.scoring.arrow_function", constant_function):
+    with mock.patch("sparkdl.api.inference.scoring.arrow_function", constant_function):
         without = model.transform(df)
     columns = [F.col(name) for name in names]
     ours = {"ours": model.transform(df), "ours int8": model.quantized().transform(df), "ours without": without}

@@ -25,15 +25,15 @@ from pyspark.sql import SparkSession
 from report import Row, alternate, arguments, report
 
 from sparkdl.api import fit
-from sparkdl.backends.spark import SparkBackend
+from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.data import DataSpec, synthetic
-from sparkdl.data.spark import spool
+from sparkdl.data.spark.materialize import spool
 from sparkdl.nn import Model, SoftmaxCrossEntropy
 from sparkdl.nn.zoo import mlp
 from sparkdl.optim import SGD
 from sparkdl.strategies.tree_aggregate import _gradient
 from sparkdl.train import MetricSet, Part, Run, Task, Training
-from sparkdl.train.step_vector import StepVector
+from sparkdl.train.step.vector import StepVector
 from sparkdl.train.update import apply_update
 
 DIGITS = Path(__file__).resolve().parents[1] / "data/digits/train.parquet"

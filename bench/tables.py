@@ -30,7 +30,7 @@ import pyarrow as pa
 from _table_data import TABLES, TARGET, Split
 
 import sparkdl
-from sparkdl.api.scoring import Scorer
+from sparkdl.api.inference.scoring import Scorer
 
 __all__ = ["main"]
 

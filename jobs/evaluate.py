@@ -11,7 +11,7 @@ import json
 import sys
 
 import sparkdl
-from sparkdl.api.places import files_at
+from sparkdl.api._filesystem import files_at
 from sparkdl.cli.command import import_code, keys_and_values, model_options, parser, run_job, session
 from sparkdl.cli.predicting import read_for
 from sparkdl.storage.records import write_json

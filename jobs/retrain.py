@@ -15,7 +15,7 @@ from sparkdl.cli.command import config_options, parser, run_job, session
 from sparkdl.config import Config, load
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake import Night, Registry, retrain, retrain_range
-from sparkdl.lake.records import NightRecord, all_records
+from sparkdl.lake.registry.run_records import NightRecord, all_records
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.records import write_json
 

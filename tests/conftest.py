@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 from hypothesis import settings
-from submitting import JVM, ROOT
+
+from tests.support.spark_processes import JVM, ROOT
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession

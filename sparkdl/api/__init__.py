@@ -1,7 +1,7 @@
 """Training and scoring as users call them."""
 
-from sparkdl.api.fitting import fit
-from sparkdl.api.start import CheckpointPlan
-from sparkdl.api.trained import TrainedModel, load
+from sparkdl.api.model import TrainedModel, load
+from sparkdl.api.training.fit import fit
+from sparkdl.api.training.resume import CheckpointPlan
 
 __all__ = ["CheckpointPlan", "TrainedModel", "fit", "load"]

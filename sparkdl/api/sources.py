@@ -15,7 +15,7 @@ from pyspark.sql import DataFrame
 from sparkdl.backends import Backend, LocalBackend, ProcessBackend, Shards
 from sparkdl.compiled.blas import multiplying_alone
 from sparkdl.data import DataSpec, LabelMap, LocalShards, Placement, Preparation, TableEncoder, read_path, spool_local
-from sparkdl.data.spark_session import is_connect, parallelism
+from sparkdl.data.spark.session import is_connect, parallelism
 from sparkdl.errors import ConfigError, DataError
 
 __all__ = ["Master", "arrow_rows", "as_table", "backend_of", "spooled"]
@@ -29,10 +29,10 @@ def backend_of(data: Any, workers: int = 0, master: Master | Backend = "threads"
         spark = data.sparkSession
         # Imported here: a client of Spark Connect needs no JVM gateway, others no gRPC, and threads neither.
         if is_connect(spark):
-            from sparkdl.backends.spark_connect import ConnectBackend
+            from sparkdl.backends.spark.connect.backend import ConnectBackend
 
             return ConnectBackend(spark)
-        from sparkdl.backends.spark import SparkBackend
+        from sparkdl.backends.spark.classic.backend import SparkBackend
 
         return SparkBackend(spark)
     if not isinstance(master, str):
@@ -44,7 +44,7 @@ def as_table(data: Any, spec: DataSpec) -> DataSpec:
     """The spec for a network for tables: of a DataFrame, the entries of vectors and arrays are columns."""
     if not isinstance(data, DataFrame):
         return spec
-    from sparkdl.data.spark_entries import with_entries
+    from sparkdl.data.spark.vector_metadata import with_entries
 
     return with_entries(data, spec)
 
@@ -70,7 +70,7 @@ def spooled(
     """
     given: dict[str, Any] = {"labels": labels, "preprocess": preprocess}
     if isinstance(data, DataFrame):
-        from sparkdl.data.spark import spool
+        from sparkdl.data.spark.materialize import spool
 
         parts = workers or parallelism(data.sparkSession)
         with spool(data, spec, placement(parts), valid_df=valid, **given) as shards:

@@ -17,8 +17,8 @@ from typing import Any, TypeVar
 import numpy as np
 
 from sparkdl.backends.base import Endpoint, GroupId, Member, Peers, Remote, Shards, Slots
-from sparkdl.backends.connecting import connect_member
-from sparkdl.backends.local import LocalBackend
+from sparkdl.backends.rendezvous import connect_member
+from sparkdl.backends.threads import LocalBackend
 from sparkdl.comm import AllGather, Transport, TransportOptions
 from sparkdl.data import Handle
 from sparkdl.errors import ConfigError, TrainingError

@@ -14,8 +14,8 @@ from typing import Any
 
 from pyspark.sql import SparkSession
 
-from sparkdl.backends.spark_errors import own_error
-from sparkdl.data.spark_session import is_connect
+from sparkdl.backends.spark.errors import own_error
+from sparkdl.data.spark.session import is_connect
 from sparkdl.errors import ConfigError, Interrupted, SparkdlError
 
 __all__ = [

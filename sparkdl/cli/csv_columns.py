@@ -9,9 +9,9 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
-from sparkdl.backends.spark_errors import readable_errors
-from sparkdl.data.spark_columns import named_column
-from sparkdl.data.table import NUMBER
+from sparkdl.backends.spark.errors import readable_errors
+from sparkdl.data.spark.columns import named_column
+from sparkdl.data.tabular.records import NUMBER
 
 __all__ = ["with_numbers"]
 

@@ -14,7 +14,7 @@ from pyspark.sql import SparkSession
 
 from sparkdl.cli.command import config_options, options, session
 from sparkdl.config import Config, load
-from sparkdl.data.spark_faults import SPARK_ENDED, readable
+from sparkdl.data.spark.errors import SPARK_ENDED, readable
 from sparkdl.doctor import CheckResult, Diagnosis, examine
 
 __all__ = ["add_doctor_command", "diagnose", "doctor_options"]

@@ -15,16 +15,16 @@ import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructType
 
-from sparkdl.api.configured import checkpoint_plan, fit_config
-from sparkdl.api.places import files_at
-from sparkdl.api.trained import TrainedModel
+from sparkdl.api._filesystem import files_at
+from sparkdl.api.model import TrainedModel
+from sparkdl.api.training.from_config import checkpoint_plan, fit_config
 from sparkdl.cli.csv_columns import with_numbers
 from sparkdl.cli.saving import check_model, check_output, save, save_report
 from sparkdl.config import Config, DataConfig, TrackingConfig, to_dict
 from sparkdl.data import Category, synthetic
-from sparkdl.data.files import existing
-from sparkdl.data.spark import packing_of, readable
-from sparkdl.data.spark_faults import SPARK_ERRORS
+from sparkdl.data.io.files import existing
+from sparkdl.data.spark.errors import SPARK_ERRORS
+from sparkdl.data.spark.materialize import packing_of, readable
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
 from sparkdl.errors import ConfigError, DataError, SparkdlError
 from sparkdl.nn import parameter_table, summary

@@ -13,13 +13,13 @@ from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
-from sparkdl.api.places import files_at
-from sparkdl.backends.spark_errors import readable_errors
+from sparkdl.api._filesystem import files_at
+from sparkdl.backends.spark.errors import readable_errors
 from sparkdl.cli.csv_columns import with_numbers
 from sparkdl.cli.job import format_of, read
 from sparkdl.data import DataInfo, TableEncoder
 from sparkdl.data.schema import check_columns
-from sparkdl.data.spark_columns import named_column
+from sparkdl.data.spark.columns import named_column
 from sparkdl.errors import ConfigError
 from sparkdl.storage.folders import replaced_folder
 

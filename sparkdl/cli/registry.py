@@ -12,9 +12,9 @@ from typing import Any
 from sparkdl.cli.command import options, session
 from sparkdl.config import load
 from sparkdl.errors import ConfigError
-from sparkdl.lake.manifest import Manifest
-from sparkdl.lake.mlflow_mirror import mirror
-from sparkdl.lake.registry import Registry, Version
+from sparkdl.lake.partitions.manifest import Manifest
+from sparkdl.lake.registry.mlflow import mirror
+from sparkdl.lake.registry.store import Registry, Version
 
 __all__ = ["add_registry_commands", "open_registry", "registry_text"]
 

@@ -7,8 +7,8 @@ import posixpath
 from typing import Any
 
 import sparkdl
-from sparkdl.api.places import files_at
-from sparkdl.api.report import ModelReport
+from sparkdl.api._filesystem import files_at
+from sparkdl.api.inspection.report import ModelReport
 from sparkdl.cli.command import import_code, model_options, options
 from sparkdl.cli.saving import REPORT
 from sparkdl.dashboard.page import data_of

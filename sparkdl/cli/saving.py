@@ -11,13 +11,13 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.api.places import files_at
-from sparkdl.api.trained import TrainedModel
+from sparkdl.api._filesystem import files_at
+from sparkdl.api.model import TrainedModel
 from sparkdl.config import OutputConfig
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.nn.codec import encode
 from sparkdl.train import Task
-from sparkdl.train.persist import model_exists
+from sparkdl.train.checkpoint.model_io import model_exists
 
 __all__ = ["check_model", "check_output", "save", "save_report"]
 

@@ -14,15 +14,15 @@ from sparkdl.config.schema import PATH, Inline
 from sparkdl.data import DataSpec
 from sparkdl.fields import COUNT, NON_NEGATIVE, POSITIVE, Interval
 from sparkdl.nn import Loss
-from sparkdl.nn.losses import SoftmaxCrossEntropy
+from sparkdl.nn.losses.basic import SoftmaxCrossEntropy
 from sparkdl.optim import Adam, ConstantRate, Optimizer, Schedule
 from sparkdl.samplers import Sampler, Space, SuccessiveHalving
 from sparkdl.simulate import Compute
 from sparkdl.strategies import Auto, Strategy, check_virtual_workers
-from sparkdl.train.callbacks import BestModel, Callback, EarlyStopping, StopAtValue, TimeBudget
+from sparkdl.train.callbacks.base import BestModel, Callback, EarlyStopping, StopAtValue, TimeBudget
+from sparkdl.train.callbacks.monitor import MonitorMode, direction
+from sparkdl.train.config import Training
 from sparkdl.train.metrics import Metric
-from sparkdl.train.monitor import MonitorMode, direction
-from sparkdl.train.task import Training
 
 __all__ = [
     "CheckpointConfig",

@@ -19,7 +19,7 @@ from sparkdl.dashboard.remarks import remarks
 from sparkdl.dashboard.series import EpochSeries, StepSeries, shortened
 from sparkdl.dashboard.workers import WorkerCourse
 from sparkdl.train import Callback, History, Run, Task
-from sparkdl.train.callbacks import Logs
+from sparkdl.train.callbacks.base import Logs
 
 __all__ = ["FORMAT_VERSION", "Collector", "Status", "past_fit"]
 

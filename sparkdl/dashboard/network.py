@@ -8,7 +8,7 @@ from typing import Any
 
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Concat, Graph, Layer, Model, Residual, Shape
-from sparkdl.nn.containers import Container
+from sparkdl.nn.containers.sequential import Container
 from sparkdl.nn.layer import kind_of
 
 __all__ = ["described_network"]

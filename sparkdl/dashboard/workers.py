@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl.nn import Array
-from sparkdl.train.usage import Usage, WorkerTable
+from sparkdl.train.profiling.usage import Usage, WorkerTable
 
 __all__ = ["WorkerCourse", "shares"]
 

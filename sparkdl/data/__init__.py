@@ -1,21 +1,21 @@
-"""From tables to shards, and from shards to minibatches. `sparkdl.data.spark` holds what needs Spark."""
+"""From tables to shards, and from shards to minibatches. `sparkdl.data.spark.materialize` holds what needs Spark."""
 
-from sparkdl.data.augment import AUGMENTATIONS, Augmentation, ColorJitter, Cutout, Flip, RandomCrop, augment
-from sparkdl.data.encoder import Preparation, TableEncoder
-from sparkdl.data.files import read_path
 from sparkdl.data.info import DataInfo
-from sparkdl.data.kinds import KINDS, Categories, Category, Kind, Number, Sequence, Time
+from sparkdl.data.io.files import read_path
 from sparkdl.data.labels import LabelMap
-from sparkdl.data.local import LocalShards, spool_local
-from sparkdl.data.pack import packed_rows
-from sparkdl.data.placement import Placement
-from sparkdl.data.plan import Plan
 from sparkdl.data.preprocess import Preprocess
-from sparkdl.data.reader import ShardReader
 from sparkdl.data.schema import Packing, resolve
-from sparkdl.data.shard import Handle, Piece, Shard, ShardMissing
+from sparkdl.data.shards.batch_plan import Plan
+from sparkdl.data.shards.local import LocalShards, spool_local
+from sparkdl.data.shards.pack import packed_rows
+from sparkdl.data.shards.placement import Placement
+from sparkdl.data.shards.reader import ShardReader
+from sparkdl.data.shards.shard import Handle, Piece, Shard, ShardMissing
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.synthetic import synthetic
+from sparkdl.data.tabular.column_types import KINDS, Categories, Category, Kind, Number, Sequence, Time
+from sparkdl.data.tabular.encoder import Preparation, TableEncoder
+from sparkdl.data.vision.augment import AUGMENTATIONS, Augmentation, ColorJitter, Cutout, Flip, RandomCrop, augment
 
 __all__ = [
     "AUGMENTATIONS",

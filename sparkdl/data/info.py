@@ -6,13 +6,13 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from sparkdl.data.encoder import Preparation, TableEncoder
-from sparkdl.data.kinds import kind_from_json, kind_to_json
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import Packing, Shape
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.table_columns import check_sources
+from sparkdl.data.tabular.column_types import kind_from_json, kind_to_json
+from sparkdl.data.tabular.columns import check_sources
+from sparkdl.data.tabular.encoder import Preparation, TableEncoder
 
 __all__ = ["DataInfo", "TargetScale"]
 

@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl.data.findings import Array
+from sparkdl.data.stats.invalid_rows import Array
 from sparkdl.errors import DataError
 
 __all__ = ["Label", "LabelMap", "slips"]

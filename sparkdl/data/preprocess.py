@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.data.findings import Array
-from sparkdl.data.moments import Moments
+from sparkdl.data.stats.invalid_rows import Array
+from sparkdl.data.stats.moments import Moments
 
 __all__ = ["Preprocess"]
 

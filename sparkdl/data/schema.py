@@ -11,7 +11,7 @@ from difflib import get_close_matches
 import numpy as np
 import pyarrow as pa
 
-from sparkdl.data.arrow_types import (
+from sparkdl.data.io.arrow import (
     is_bytes,
     is_identifier,
     is_image,
@@ -22,9 +22,9 @@ from sparkdl.data.arrow_types import (
     is_whole,
     plain,
 )
-from sparkdl.data.records import common_type, record
+from sparkdl.data.shards.records import common_type, record
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.table_columns import TableColumn, check_sources, column_of, record_type
+from sparkdl.data.tabular.columns import TableColumn, check_sources, column_of, record_type
 from sparkdl.errors import DataError
 
 __all__ = ["Field", "Packing", "Shape", "aligned", "check_columns", "resolve"]

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
-from sparkdl.data.kinds import Kind, Number, kind_of_column
+from sparkdl.data.tabular.column_types import Kind, Number, kind_of_column
 from sparkdl.errors import ConfigError
 from sparkdl.fields import DefaultFloat
 

@@ -15,11 +15,11 @@ from typing import Any, Protocol
 import numpy as np
 
 from sparkdl.comm import Transport, allgather, broadcast
-from sparkdl.distributed.groups import NewGroup
+from sparkdl.distributed.worker.groups import NewGroup
 from sparkdl.nn import Array
 from sparkdl.train import Run, ShardWorker, Steps, Task
-from sparkdl.train.changed_rows import TableRows
-from sparkdl.train.usage import Usage
+from sparkdl.train.profiling.usage import Usage
+from sparkdl.train.sparse.dirty_rows import TableRows
 
 __all__ = ["BY_RANK", "SPENT", "PeerMode", "WorkerContext", "WorkerSteps", "gather_own", "split_own"]
 

@@ -11,7 +11,7 @@ from typing import Any, Self
 from sparkdl import errors
 from sparkdl.comm import CommError, PeerAborted, RendezvousError
 from sparkdl.data import ShardMissing
-from sparkdl.distributed.messages import Message
+from sparkdl.distributed.protocol.messages import Message
 from sparkdl.errors import SparkdlError, TrainingError
 
 __all__ = ["Evidence", "Failure", "RankFailure"]

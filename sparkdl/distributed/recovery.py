@@ -14,9 +14,8 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.distributed.link import Link
-from sparkdl.distributed.messages import Message
-from sparkdl.distributed.reports import MessageKind
+from sparkdl.distributed.protocol.messages import Message, MessageKind
+from sparkdl.distributed.worker.link import Link
 from sparkdl.errors import TrainingError
 from sparkdl.nn import Array
 from sparkdl.train import Run

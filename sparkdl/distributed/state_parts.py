@@ -13,10 +13,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl.distributed.context import BY_RANK
-from sparkdl.distributed.coordinator import Report
-from sparkdl.distributed.messages import Message
-from sparkdl.distributed.reduction import MEMORY
-from sparkdl.distributed.reports import MessageKind
+from sparkdl.distributed.driver.coordinator import Report
+from sparkdl.distributed.protocol.messages import Message, MessageKind
+from sparkdl.distributed.reduce.reduction import MEMORY
 from sparkdl.errors import TrainingError
 from sparkdl.nn import Array, Layout
 from sparkdl.storage.mapped import mapped_zeros

@@ -9,10 +9,10 @@ import pyspark
 from pyspark import SparkContext
 from pyspark.sql import SparkSession
 
-from sparkdl.backends.connecting import toward_driver
-from sparkdl.backends.spark import SparkBackend
+from sparkdl.backends.rendezvous import toward_driver
+from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.comm import TransportOptions
-from sparkdl.data.spark_session import is_connect
+from sparkdl.data.spark.session import is_connect
 from sparkdl.doctor.checks import Facts, of_hosts, of_trials
 from sparkdl.doctor.findings import CheckResult, Diagnosis
 from sparkdl.doctor.host import look_around

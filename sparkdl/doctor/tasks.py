@@ -15,11 +15,11 @@ from pyspark import SparkContext, cloudpickle
 
 from sparkdl import free_memory
 from sparkdl.backends.base import Slots
-from sparkdl.backends.spark import SparkBackend
-from sparkdl.backends.spark_errors import own_error
-from sparkdl.backends.spark_jobs import Jobs
+from sparkdl.backends.spark.classic.backend import SparkBackend
+from sparkdl.backends.spark.classic.jobs import Jobs
+from sparkdl.backends.spark.errors import own_error
 from sparkdl.comm import TransportOptions
-from sparkdl.data.spark_faults import SPARK_ERRORS
+from sparkdl.data.spark.errors import SPARK_ERRORS
 from sparkdl.doctor import host
 from sparkdl.doctor.checks import Facts
 from sparkdl.doctor.network import NetworkSetup, NetworkTrial, telling_the_time, try_together

@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING
 from sparkdl.lazy import on_first_use
 
 if TYPE_CHECKING:
-    from sparkdl.lake.night import Night
-    from sparkdl.lake.registry import Promotion, Registry, Version
-    from sparkdl.lake.retraining import retrain, retrain_range
+    from sparkdl.lake.api import retrain, retrain_range
+    from sparkdl.lake.registry.store import Promotion, Registry, Version
+    from sparkdl.lake.run.runner import Night
     from sparkdl.lake.serving import ServedModel, score_partition
 
 __all__ = [
@@ -25,13 +25,13 @@ __all__ = [
 __getattr__ = on_first_use(
     __name__,
     {
-        "Night": "sparkdl.lake.night",
-        "Promotion": "sparkdl.lake.registry",
-        "Registry": "sparkdl.lake.registry",
+        "Night": "sparkdl.lake.run.runner",
+        "Promotion": "sparkdl.lake.registry.store",
+        "Registry": "sparkdl.lake.registry.store",
         "ServedModel": "sparkdl.lake.serving",
-        "Version": "sparkdl.lake.registry",
-        "retrain": "sparkdl.lake.retraining",
-        "retrain_range": "sparkdl.lake.retraining",
+        "Version": "sparkdl.lake.registry.store",
+        "retrain": "sparkdl.lake.api",
+        "retrain_range": "sparkdl.lake.api",
         "score_partition": "sparkdl.lake.serving",
     },
 )

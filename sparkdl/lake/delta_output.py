@@ -14,9 +14,9 @@ from typing import Any
 
 from pyspark.sql import DataFrame
 
-from sparkdl.api.places import files_at
-from sparkdl.backends.spark_errors import readable_errors
-from sparkdl.data.spark_columns import named_column
+from sparkdl.api._filesystem import files_at
+from sparkdl.backends.spark.errors import readable_errors
+from sparkdl.data.spark.columns import named_column
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.storage.files import Files
 

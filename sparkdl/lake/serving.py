@@ -10,13 +10,13 @@ from pyspark.sql import DataFrame, Observation, SparkSession
 from pyspark.sql import functions as F
 
 from sparkdl.api import TrainedModel, load
-from sparkdl.backends.spark_errors import readable_errors
+from sparkdl.backends.spark.errors import readable_errors
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.delta_output import DeltaOutput
-from sparkdl.lake.registry import Registry
+from sparkdl.lake.partitions.values import canonical
+from sparkdl.lake.registry.store import Registry
 from sparkdl.lake.sources import open_source
-from sparkdl.lake.values import canonical
 
 __all__ = ["ServedModel", "score_partition"]
 

@@ -16,7 +16,7 @@ from pyspark.sql import types as T
 from sparkdl.api import TrainedModel
 from sparkdl.config import SCHEMA, ModelConfig, TrainingConfig, Where, changed
 from sparkdl.data import DataSpec
-from sparkdl.data.spark_entries import classes_of, with_entries
+from sparkdl.data.spark.vector_metadata import classes_of, with_entries
 from sparkdl.errors import ConfigError
 from sparkdl.ml.objects import OBJECTS, SOURCE, as_object
 from sparkdl.ml.params import said

@@ -12,7 +12,7 @@ from pyspark.ml.param import Param, Params, TypeConverters
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from sparkdl.api.scoring import EXACT, Outputs, transform
+from sparkdl.api.inference.scoring import EXACT, Outputs, transform
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.ml.params import with_setters
 from sparkdl.ml.stages import NetworkEstimator, NetworkModel

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import fields
 from typing import Any, NamedTuple
 
-from sparkdl.api.fit_settings import named
+from sparkdl.api.training.settings import named
 from sparkdl.config import SCHEMA, ModelConfig, Named, Schema, TrainingConfig, Where
 from sparkdl.config.schema import slots
 from sparkdl.data import DataSpec

@@ -9,7 +9,7 @@ from pyspark import keyword_only
 from pyspark.ml.regression import RegressionModel, Regressor
 from pyspark.sql import DataFrame
 
-from sparkdl.api.scoring import Outputs, transform
+from sparkdl.api.inference.scoring import Outputs, transform
 from sparkdl.ml.params import with_setters
 from sparkdl.ml.stages import NetworkEstimator, NetworkModel
 from sparkdl.nn import MSE

@@ -14,7 +14,7 @@ from pyspark.ml.util import MLReadable, MLWritable
 from pyspark.sql import DataFrame
 
 from sparkdl.api import TrainedModel, fit
-from sparkdl.api.scoring import Outputs, Scorer
+from sparkdl.api.inference.scoring import Outputs, Scorer
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
 from sparkdl.ml.arguments import arguments, weights_of

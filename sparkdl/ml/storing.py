@@ -14,7 +14,7 @@ from pyspark.ml.param import Params
 from pyspark.ml.util import DefaultParamsReader, DefaultParamsWriter, MLReader, MLWriter
 
 from sparkdl.api import TrainedModel, load
-from sparkdl.backends.spark_files import files_for
+from sparkdl.backends.spark.hadoop_fs import files_for
 from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.ml.summary import TrainingSummary
 from sparkdl.storage.folders import publish_folder

@@ -4,24 +4,12 @@ from typing import TYPE_CHECKING, Any
 
 from sparkdl.inputs import Input, Inputs
 from sparkdl.nn import initializers
-from sparkdl.nn.activation import LogSoftmax, ReLU, Sigmoid, Softmax, Tanh
-from sparkdl.nn.adaptive import AdaptiveAvgPool1D, AdaptiveAvgPool2D, AdaptiveMaxPool1D, AdaptiveMaxPool2D
-from sparkdl.nn.attention import MultiHeadAttention, PositionalEncoding
-from sparkdl.nn.checking import check_layer
-from sparkdl.nn.checkpointed import Checkpointed
+from sparkdl.nn._aliases import unknown_name
 from sparkdl.nn.codec import decode_layer, decode_loss, encode
-from sparkdl.nn.containers import Child, Concat, Container, Residual, Sequential
-from sparkdl.nn.conv import Conv2D
-from sparkdl.nn.conv1d import AvgPool1D, Conv1D, Conv1DTranspose, MaxPool1D
-from sparkdl.nn.conv_transpose import Conv2DTranspose
+from sparkdl.nn.containers.checkpointed import Checkpointed
+from sparkdl.nn.containers.graph import Graph, Node
+from sparkdl.nn.containers.sequential import Child, Concat, Container, Residual, Sequential
 from sparkdl.nn.cost import Cost
-from sparkdl.nn.cross_attention import CrossAttention
-from sparkdl.nn.dense import Dense
-from sparkdl.nn.dropout import Dropout
-from sparkdl.nn.elementwise import Affine, Clip, Elementwise, HardSwish, Power, PReLU
-from sparkdl.nn.embedding import Embedding
-from sparkdl.nn.fold import for_inference
-from sparkdl.nn.graph import Graph, Node
 from sparkdl.nn.initializers import (
     Constant,
     GlorotNormal,
@@ -37,34 +25,64 @@ from sparkdl.nn.initializers import (
     Signs,
     Zeros,
 )
-from sparkdl.nn.joint_losses import Joint, Reconstruction
 from sparkdl.nn.layer import Array, Clock, Ctx, Exchange, Grads, Initializer, Layer, Params, ParamSpec, Shape, kind_of
-from sparkdl.nn.layer_norm import GroupNorm, LayerNorm, RMSNorm
+from sparkdl.nn.layers.activation import (
+    ELU,
+    GELU,
+    Arctan,
+    Arctanh,
+    LeakyReLU,
+    Log,
+    LogSigmoid,
+    LogSoftmax,
+    ReLU,
+    Sigmoid,
+    SiLU,
+    Softmax,
+    Softplus,
+    Tanh,
+)
+from sparkdl.nn.layers.attention import MultiHeadAttention, PositionalEncoding
+from sparkdl.nn.layers.batch_ensemble import MemberDense, MemberMean, Members
+from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
+from sparkdl.nn.layers.conv1d import AvgPool1D, Conv1D, Conv1DTranspose, MaxPool1D
+from sparkdl.nn.layers.conv3d import AvgPool3D, Conv3D, MaxPool3D
+from sparkdl.nn.layers.cross_attention import CrossAttention
+from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.dropout import Dropout
+from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise, HardSwish, Power, PReLU
+from sparkdl.nn.layers.embedding import Embedding
+from sparkdl.nn.layers.layer_norm import GroupNorm, LayerNorm, RMSNorm
+from sparkdl.nn.layers.locally_connected import LocallyConnected2D
+from sparkdl.nn.layers.normalization import BatchNorm
+from sparkdl.nn.layers.parameter import Expand, Parameter
+from sparkdl.nn.layers.pooling import (
+    AdaptiveAvgPool1D,
+    AdaptiveAvgPool2D,
+    AdaptiveMaxPool1D,
+    AdaptiveMaxPool2D,
+    AvgPool2D,
+    GlobalAvgPool,
+    MaxPool2D,
+)
+from sparkdl.nn.layers.recurrent import GRU, LSTM, SimpleRNN
+from sparkdl.nn.layers.resize import Crop2D, PadChannels, UpSample2D, ZeroPad2D
+from sparkdl.nn.layers.shape import Flatten, Pad, Permute, Reduce, Reshape, Slice, Take
+from sparkdl.nn.layers.tabular import TableEmbedding
+from sparkdl.nn.layers.tokens import FeatureTokens, ListTokens
+from sparkdl.nn.layers.transformer import TransformerBlock
 from sparkdl.nn.layout import Layout, Segment
-from sparkdl.nn.local import LocallyConnected2D
-from sparkdl.nn.losses import MAE, MSE, BinaryCrossEntropy, Huber, Loss, SoftmaxCrossEntropy
-from sparkdl.nn.margin_losses import BinaryHinge, Hinge, Triplet
-from sparkdl.nn.members import MemberDense, MemberMean, Members
+from sparkdl.nn.losses.basic import MAE, MSE, BinaryCrossEntropy, Huber, Loss, SoftmaxCrossEntropy
+from sparkdl.nn.losses.joint import Joint, Reconstruction
+from sparkdl.nn.losses.margin import BinaryHinge, Hinge, Triplet
+from sparkdl.nn.losses.standardized import Standardized, gives_any_value, plain_loss, standardized
+from sparkdl.nn.losses.vector import CosineDistance, KLDivergence
 from sparkdl.nn.model import Model, Sums
-from sparkdl.nn.norm import BatchNorm
-from sparkdl.nn.other_names import unknown_name
-from sparkdl.nn.parameter import Expand, Parameter
-from sparkdl.nn.pool import AvgPool2D, GlobalAvgPool, MaxPool2D
-from sparkdl.nn.rectifier import ELU, GELU, Arctan, Arctanh, LeakyReLU, Log, LogSigmoid, SiLU, Softplus
-from sparkdl.nn.recurrent import GRU, LSTM, SimpleRNN
-from sparkdl.nn.reduce import Reduce
-from sparkdl.nn.resize import Crop2D, PadChannels, UpSample2D, ZeroPad2D
-from sparkdl.nn.select import Pad, Slice, Take
-from sparkdl.nn.shape import Flatten, Permute, Reshape
-from sparkdl.nn.standardized import Standardized, gives_any_value, plain_loss, standardized
 from sparkdl.nn.summary import parameter_table, summary
-from sparkdl.nn.table import TableEmbedding
-from sparkdl.nn.tokens import FeatureTokens, ListTokens
-from sparkdl.nn.torchvision import from_torchvision
-from sparkdl.nn.transfer import Taken, freeze, replace_head, take_weights, thaw
-from sparkdl.nn.transformer import TransformerBlock
-from sparkdl.nn.vector_losses import CosineDistance, KLDivergence
-from sparkdl.nn.volume import AvgPool3D, Conv3D, MaxPool3D
+from sparkdl.nn.testing import check_layer
+from sparkdl.nn.transforms.fold import for_inference
+from sparkdl.nn.transforms.torchvision import from_torchvision
+from sparkdl.nn.transforms.transfer import Taken, freeze, replace_head, take_weights, thaw
 
 __all__ = [
     "ELU",

@@ -55,7 +55,7 @@ from sparkdl.nn import (
     volume,
 )
 from sparkdl.nn.layer import Layer, kind_of
-from sparkdl.nn.losses import Loss
+from sparkdl.nn.losses.basic import Loss
 
 __all__ = ["INITIALIZERS", "LAYERS", "LOSSES", "PARTS", "decode_layer", "decode_loss", "encode"]
 

@@ -5,6 +5,8 @@ Shapes put outputs last, as in W (D, units) or W (kh, kw, C, F); then
     fan_in = prod(shape[:-1])      fan_out = prod(shape[:-2]) * shape[-1]
 
 which for a convolution count the taps of the window. A vector has fan_in = 1.
+
+Initial values of arrays that are several weights: each is drawn by itself, so that its fans are its own.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from sparkdl.nn.layer import Array, Initializer, Shape
 
 __all__ = [
     "Constant",
+    "EachPlace",
     "GlorotNormal",
     "GlorotUniform",
     "HeNormal",
@@ -28,6 +31,7 @@ __all__ = [
     "Ones",
     "Orthogonal",
     "RandomNormal",
+    "SideBySide",
     "Signs",
     "Zeros",
     "draw_into",
@@ -192,3 +196,25 @@ class MemberUniform:
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
         limit = 1 / math.sqrt(shape[-2]) if len(shape) > 1 else 1.0
         return rng.uniform(-limit, limit, shape)
+
+
+@dataclass(frozen=True)
+class SideBySide:
+    """`parts` matrices (D, K / parts) side by side in (D, K)."""
+
+    init: Initializer
+    parts: int
+
+    def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
+        return np.concatenate([self.init(rng, (shape[0], shape[1] // self.parts)) for _ in range(self.parts)], axis=1)
+
+
+@dataclass(frozen=True)
+class EachPlace:
+    """A weight (...) for each of H x W places in (H, W, ...)."""
+
+    init: Initializer
+
+    def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
+        drawn = [self.init(rng, shape[2:]) for _ in range(shape[0] * shape[1])]
+        return np.stack(drawn).reshape(shape)

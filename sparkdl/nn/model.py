@@ -14,12 +14,12 @@ import numpy as np
 from sparkdl.compiled import enabled
 from sparkdl.compiled.tiles import wide
 from sparkdl.inputs import Inputs
-from sparkdl.nn.activation import Sigmoid, Softmax
-from sparkdl.nn.containers import Sequential, run_backward, run_forward
+from sparkdl.nn.containers.sequential import Sequential, run_backward, run_forward
 from sparkdl.nn.gradients import Gradients, zero_untouched
 from sparkdl.nn.layer import Array, Ctx, Layer, Shape
+from sparkdl.nn.layers.activation import Sigmoid, Softmax
 from sparkdl.nn.layout import Constants, Layout
-from sparkdl.nn.losses import Loss
+from sparkdl.nn.losses.basic import Loss
 
 __all__ = ["Model", "Objective", "Sums"]
 

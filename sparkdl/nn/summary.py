@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from sparkdl.nn.containers import Child, Container
+from sparkdl.nn.containers.sequential import Child, Container
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.layer import Shape, kind_of
 from sparkdl.nn.model import Model

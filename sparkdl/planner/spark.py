@@ -10,12 +10,12 @@ from typing import Any
 from pyspark import SparkContext
 from pyspark.sql import DataFrame, SparkSession
 
-from sparkdl.backends.connecting import toward_driver
-from sparkdl.backends.spark import SparkBackend
+from sparkdl.backends.rendezvous import toward_driver
+from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.comm import TransportOptions
 from sparkdl.comm.cost import LinkCost
 from sparkdl.config import Config, LinkConfig, LinksConfig
-from sparkdl.data.spark_session import is_connect
+from sparkdl.data.spark.session import is_connect
 from sparkdl.doctor.checks import task_memory
 from sparkdl.doctor.network import NetworkTrial
 from sparkdl.doctor.tasks import busy_slots, container_bytes, facts_of, run, settled_slots, task_cpus, trials_of

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from sparkdl.api.fit_settings import FitSettings
 from sparkdl.api.sources import spooled
+from sparkdl.api.training.settings import FitSettings
 from sparkdl.config import Config
 from sparkdl.data import DataInfo, DataSpec, LabelMap, Preprocess
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE

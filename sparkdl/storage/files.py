@@ -1,6 +1,6 @@
 """Files as training needs them: a few operations on paths, the same on a disk, HDFS or an object store.
 
-`LocalFiles` is the one for disks; `sparkdl.backends.spark_files` reaches all that Hadoop's file systems reach.
+`LocalFiles` is the one for disks; `sparkdl.backends.spark.hadoop_fs` reaches all that Hadoop's file systems reach.
 """
 
 from __future__ import annotations

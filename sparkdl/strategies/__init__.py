@@ -1,16 +1,16 @@
 """Modes of training: how local gradients become the next parameters."""
 
-from sparkdl.strategies.allreduce import AllReduce
+from sparkdl.strategies.allreduce.strategy import AllReduce
 from sparkdl.strategies.auto import Auto
 from sparkdl.strategies.averaging import ModelAveraging
 from sparkdl.strategies.base import Strategy
+from sparkdl.strategies.compatibility import check_virtual_workers, placement_for
 from sparkdl.strategies.gossip import Gossip
 from sparkdl.strategies.hogwild import Hogwild
 from sparkdl.strategies.model_parallel import ModelParallel
 from sparkdl.strategies.parameter_server import ParameterServer
-from sparkdl.strategies.peer_strategy import PeerStrategy
+from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.strategies.tree_aggregate import TreeAggregate
-from sparkdl.strategies.virtual_workers import check_virtual_workers, placement_for
 
 __all__ = [
     "STRATEGIES",

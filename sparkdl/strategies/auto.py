@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from sparkdl.backends.base import Backend, Shards, Slots
 from sparkdl.data import Placement
 from sparkdl.simulate import SimulatedMode
-from sparkdl.strategies.allreduce import AllReduce
+from sparkdl.strategies.allreduce.strategy import AllReduce
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.tree_aggregate import TreeAggregate
 from sparkdl.train import Loop

@@ -21,9 +21,9 @@ from sparkdl.data import Handle, Placement
 from sparkdl.errors import ConfigError
 from sparkdl.fields import POSITIVE, Interval, check_fields
 from sparkdl.nn import Array
-from sparkdl.strategies.virtual_steps import roots_of_ranks
+from sparkdl.strategies.allreduce.deterministic_steps import roots_of_ranks
 from sparkdl.train import Loop, Part, Step, Steps, StepVector, Task, WorkingSet, apply_update, open_worker
-from sparkdl.train.virtual_workers import who_computes
+from sparkdl.train.deterministic.virtual_workers import who_computes
 
 __all__ = ["FixedCost", "TreeAggregate", "evaluate_shard", "tree_depth"]
 

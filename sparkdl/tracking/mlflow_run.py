@@ -15,8 +15,8 @@ from sparkdl.tracking.background import Background
 from sparkdl.tracking.mlflow_model import experiment_of, mlflow_client, unusable, upload_model
 from sparkdl.tracking.trackers import Tracker
 from sparkdl.train import INTERRUPTED
-from sparkdl.train.callbacks import Logs
-from sparkdl.train.run import Run
+from sparkdl.train.callbacks.base import Logs
+from sparkdl.train.state import Run
 
 __all__ = ["MlflowRun"]
 

@@ -13,8 +13,8 @@ from typing import Any
 from sparkdl.api import TrainedModel
 from sparkdl.errors import ConfigError
 from sparkdl.tracking.trackers import Tracker
-from sparkdl.train.callbacks import Logs
-from sparkdl.train.run import Run
+from sparkdl.train.callbacks.base import Logs
+from sparkdl.train.state import Run
 
 __all__ = ["TensorBoard"]
 

@@ -1,23 +1,23 @@
 """Training without Spark: the task, what a worker computes, the loop, and all that watches it."""
 
 from sparkdl.storage.files import Files, LocalFiles
-from sparkdl.train.callbacks import BestModel, Callback, EarlyStopping, HistoryFile, StopAtValue, TimeBudget
-from sparkdl.train.checkpoint import Checkpoints
-from sparkdl.train.gradient import ShardWorker, open_worker
+from sparkdl.train.callbacks.base import BestModel, Callback, EarlyStopping, HistoryFile, StopAtValue, TimeBudget
+from sparkdl.train.callbacks.progress import Progress
+from sparkdl.train.checkpoint.warm_start import load_weights
+from sparkdl.train.checkpoint.writer import Checkpoints
+from sparkdl.train.config import Task, Training
 from sparkdl.train.history import History
 from sparkdl.train.interrupt import INTERRUPTED, OnInterrupt, pass_on
 from sparkdl.train.loop import Loop
 from sparkdl.train.metrics import METRICS, Metric, MetricSet, default_metrics
-from sparkdl.train.part import Part
-from sparkdl.train.profile import Profile
-from sparkdl.train.progress import Progress
-from sparkdl.train.run import Run
-from sparkdl.train.step_vector import StepVector
+from sparkdl.train.profiling.profile import Profile
+from sparkdl.train.sparse.working_set import WorkingSet
+from sparkdl.train.state import Run
+from sparkdl.train.step.gradient import ShardWorker, open_worker
+from sparkdl.train.step.partial_result import Part
+from sparkdl.train.step.vector import StepVector
 from sparkdl.train.steps import Step, Steps
-from sparkdl.train.task import Task, Training
 from sparkdl.train.update import StepSums, apply_update
-from sparkdl.train.weights import load_weights
-from sparkdl.train.working_set import WorkingSet
 
 __all__ = [
     "INTERRUPTED",

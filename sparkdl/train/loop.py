@@ -9,15 +9,15 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 from sparkdl.errors import ConfigError
-from sparkdl.train import memory
-from sparkdl.train.callbacks import Callback, Callbacks
-from sparkdl.train.changed_rows import RowMarks
-from sparkdl.train.checkpoint import Checkpoints
+from sparkdl.train.callbacks.base import Callback, Callbacks
+from sparkdl.train.checkpoint.writer import Checkpoints
+from sparkdl.train.config import Task
 from sparkdl.train.interrupt import stop_on_interrupt
-from sparkdl.train.profile import Profile
-from sparkdl.train.run import Run
+from sparkdl.train.profiling.profile import Profile
+from sparkdl.train.sparse.dirty_rows import RowMarks
+from sparkdl.train.state import Run
+from sparkdl.train.step import allocator as memory
 from sparkdl.train.steps import Steps
-from sparkdl.train.task import Task
 from sparkdl.train.update import StepSums, rate_at
 
 __all__ = ["Loop"]

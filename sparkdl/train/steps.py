@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from typing import Any, NamedTuple
 
 from sparkdl.nn import Array
-from sparkdl.train.profile import Profile
+from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.update import StepSums
 
 __all__ = ["Step", "Steps"]

@@ -14,9 +14,9 @@ from sparkdl.errors import TrainingError
 from sparkdl.nn import Array
 from sparkdl.nn.layout import Segment
 from sparkdl.optim.clip import norm
-from sparkdl.train.run import Run
-from sparkdl.train.step_vector import StepVector
-from sparkdl.train.task import Task
+from sparkdl.train.config import Task
+from sparkdl.train.state import Run
+from sparkdl.train.step.vector import StepVector
 
 __all__ = ["OwnSlice", "StepSums", "apply_update", "is_usable", "learning_rate", "rate_at"]
 

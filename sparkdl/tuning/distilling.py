@@ -8,19 +8,19 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from sparkdl.api.fit_settings import Build, FitSettings, named
-from sparkdl.api.fitting import train_task
-from sparkdl.api.recipes import TabularRecipe
+from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, backend_of, spooled
-from sparkdl.api.start import Start
-from sparkdl.api.trained import TrainedModel
+from sparkdl.api.training.fit import train_task
+from sparkdl.api.training.presets import TabularRecipe
+from sparkdl.api.training.resume import Start
+from sparkdl.api.training.settings import Build, FitSettings, named
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.nn import Layer, plain_loss
 from sparkdl.strategies import Auto, Strategy, placement_for
 from sparkdl.strategies.tree_aggregate import evaluate_shard, tree_depth
 from sparkdl.train import MetricSet, Part, Task, Training
-from sparkdl.train.distillation import Teacher
+from sparkdl.train.step.distillation import Teacher
 
 __all__ = ["Distilled", "distill"]
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from sparkdl.api.trained import TrainedModel
+from sparkdl.api.model import TrainedModel
 from sparkdl.data import DataInfo
 from sparkdl.errors import ConfigError
 from sparkdl.nn import (

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from sparkdl.api.trained import TrainedModel
+from sparkdl.api.model import TrainedModel
 from sparkdl.nn.summary import Text
 from sparkdl.tuning.journal import TrialRecord
 

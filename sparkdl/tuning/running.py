@@ -11,8 +11,8 @@ from typing import Any
 from sparkdl.errors import TrainingError
 from sparkdl.samplers import Finished, NextTrial, Trial
 from sparkdl.train import INTERRUPTED
+from sparkdl.train.callbacks.monitor import MonitorMode, direction
 from sparkdl.train.interrupt import stop_on_interrupt
-from sparkdl.train.monitor import MonitorMode, direction
 from sparkdl.tuning.journal import Journal, TrialRecord, ranked
 from sparkdl.tuning.slots import TrialSlots
 from sparkdl.tuning.trial_job import Outcome

@@ -16,13 +16,13 @@ from typing import Any
 from pyspark import InheritableThread
 from pyspark.sql import DataFrame
 
-from sparkdl.api.fit_settings import Build
-from sparkdl.api.recipes import TabularRecipe
+from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, as_table, backend_of
-from sparkdl.api.start import find_start
-from sparkdl.api.trained import TrainedModel
+from sparkdl.api.training.presets import TabularRecipe
+from sparkdl.api.training.resume import find_start
+from sparkdl.api.training.settings import Build
 from sparkdl.backends import Backend, ProcessBackend
-from sparkdl.backends.spark_base import AnySparkBackend
+from sparkdl.backends.spark.base import AnySparkBackend
 from sparkdl.compiled.blas import multiplying_alone
 from sparkdl.config import ModelConfig, TuneConfig
 from sparkdl.config.settings import settings_of
@@ -34,9 +34,9 @@ from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.tensors import pack
 from sparkdl.train import History, OnInterrupt, Training, pass_on
-from sparkdl.train.lines import Lines, is_watched
-from sparkdl.train.monitor import MonitorMode
-from sparkdl.train.weights import WEIGHTS
+from sparkdl.train.callbacks.monitor import MonitorMode
+from sparkdl.train.callbacks.progress import Lines, is_watched
+from sparkdl.train.checkpoint.warm_start import WEIGHTS
 from sparkdl.tuning.ensembles import ensemble, same_samples
 from sparkdl.tuning.journal import Journal, TrialRecord
 from sparkdl.tuning.results import Search, trial_line

@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from sparkdl.api.fit_settings import UNNAMED, Build, FitSettings, loss_for, named
-from sparkdl.api.recipes import TabularRecipe, recipe_for
+from sparkdl.api.training.presets import TabularRecipe, recipe_for
+from sparkdl.api.training.settings import UNNAMED, Build, FitSettings, loss_for, named
 from sparkdl.config import Config, ModelConfig, TrainingConfig, changed
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import defaults

@@ -13,12 +13,12 @@ from typing import Any
 import numpy as np
 
 from sparkdl.backends import LocalBackend
-from sparkdl.backends.spark_base import AnySparkBackend
-from sparkdl.backends.spark_errors import own_error
-from sparkdl.backends.spark_watch import ThreadJobs
+from sparkdl.backends.spark.base import AnySparkBackend
+from sparkdl.backends.spark.errors import own_error
+from sparkdl.backends.spark.watchdog import ThreadJobs
 from sparkdl.data import DataSpec, Handle, LocalShards, Piece
-from sparkdl.data.spark import SparkShards, freeze_modules, scratch_folder
-from sparkdl.data.spark_faults import SPARK_ENDED, SPARK_ERRORS
+from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS
+from sparkdl.data.spark.materialize import SparkShards, freeze_modules, scratch_folder
 from sparkdl.errors import TrainingError
 from sparkdl.nn import Array
 from sparkdl.storage.files import aside

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from sparkdl.api.sources import Master, spooled
-from sparkdl.api.start import Start
+from sparkdl.api.training.resume import Start
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import DataSpec, Placement
 

@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.api.start import Start
-from sparkdl.api.trained import TrainedModel
+from sparkdl.api.model import TrainedModel
+from sparkdl.api.training.resume import Start
 from sparkdl.backends import Slots
 from sparkdl.config import SCHEMA, ModelConfig, TuneConfig
 from sparkdl.config.changes import SECTIONS
@@ -25,7 +25,7 @@ from sparkdl.samplers import LAYERS_KEY, Evolution, SearchProblem, Trial, Values
 from sparkdl.storage.tensors import unpack
 from sparkdl.strategies import Strategy, TreeAggregate, placement_for
 from sparkdl.train import History, Task
-from sparkdl.train.weights import WEIGHTS, fill
+from sparkdl.train.checkpoint.warm_start import WEIGHTS, fill
 from sparkdl.tuning.settings import TrialSettings
 from sparkdl.tuning.spools import Spools
 from sparkdl.tuning.trial_job import StateFiles, TrialJob

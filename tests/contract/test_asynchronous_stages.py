@@ -12,7 +12,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from reference import Array, blobs, lasting_threads
 from test_averaging_contract import BATCH, EPOCHS, LR, minibatches, train
 from test_model_parallel import Watched
 from test_peer_contract import Does, Interrupted
@@ -23,6 +22,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.optim import SGD, Adam, Clip
 from sparkdl.strategies import ModelParallel, TreeAggregate
 from sparkdl.strategies.model_parallel.schedule import idle_share
+from tests.support.reference import Array, blobs, lasting_threads
 
 pytestmark = pytest.mark.long
 

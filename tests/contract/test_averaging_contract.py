@@ -10,8 +10,6 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
-from catalogue import workers_of
-from reference import Array, blobs, mlp, sgd_by_hand
 
 from sparkdl import nn
 from sparkdl.api import CheckpointPlan, TrainedModel, fit
@@ -21,6 +19,8 @@ from sparkdl.errors import ConfigError
 from sparkdl.optim import BMUF, SGD, Adam, DiLoCo, Elastic, SlowMo
 from sparkdl.strategies import AllReduce, ModelAveraging
 from sparkdl.train import Callback, Run, Training
+from tests.catalogue import workers_of
+from tests.support.reference import Array, blobs, mlp, sgd_by_hand
 
 SPEC = DataSpec(features=("features",), label="label", dtype="float64")  # a row's place depends on its bits
 LABELS = LabelMap((0, 1, 2))

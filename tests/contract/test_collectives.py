@@ -6,8 +6,6 @@ import time
 
 import numpy as np
 import pytest
-from catalogue import COLLECTIVES
-from ranks import SOON_S
 
 from sparkdl.comm import CommError, MessageMismatch, in_process_group
 from sparkdl.comm.collectives import (
@@ -32,8 +30,9 @@ from sparkdl.comm.collectives import (
 )
 from sparkdl.comm.schedules import ALLREDUCE, HierarchicalSchedule, cuts
 from sparkdl.comm.topology import Hosts
-from tests.ranks import group
-from tests.ranks import run as on_threads
+from tests.catalogue import COLLECTIVES
+from tests.support.ranks import SOON_S, group
+from tests.support.ranks import run as on_threads
 
 SIZES = (1, 2, 3, 4, 5, 6, 7, 8, 9, 16)
 DTYPES = ("float64", "float32", "float16", "int64", "int32")

@@ -6,11 +6,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
-from folding import within
 
 from sparkdl.compiled import compiling
 from sparkdl.nn import Array, Ctx, Layout, ParamSpec, Zeros
 from tests.catalogue import LAYERS, LOSSES, OPTIMIZERS, LayerCase, LossCase, OptimizerCase
+from tests.support.case_groups import within
 
 pytest.importorskip("numba")
 

@@ -9,17 +9,17 @@ from typing import Any, ClassVar
 import numpy as np
 import pyarrow as pa
 import pytest
-from catalogue import COMPRESSORS
-from reference import Array, blobs, mlp
 
 from sparkdl import nn
 from sparkdl.api import CheckpointPlan, TrainedModel, fit
 from sparkdl.comm.compress import DGC, OneBit, RandomK, TopK
 from sparkdl.data import DataSpec, Plan, ShardReader, spool_local
-from sparkdl.nn.losses import ElementwiseLoss
+from sparkdl.nn.losses.basic import ElementwiseLoss
 from sparkdl.optim import SGD
 from sparkdl.strategies import AllReduce, ModelAveraging, ParameterServer
 from sparkdl.train import Callback, Run, Training
+from tests.catalogue import COMPRESSORS
+from tests.support.reference import Array, blobs, mlp
 
 pytestmark = pytest.mark.long
 

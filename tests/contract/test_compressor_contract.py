@@ -13,7 +13,7 @@ import pytest
 from sparkdl.comm import compress
 from sparkdl.comm.compress import Compressor, compressed_allreduce, generator_for
 from tests.catalogue import COMPRESSORS, CompressorCase
-from tests.ranks import group, run
+from tests.support.ranks import group, run
 
 SIZES = (1, 2, 3, 4, 7)
 

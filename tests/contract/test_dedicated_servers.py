@@ -9,8 +9,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from ranks import SOON_S
-from reference import blobs, lasting_threads, mlp
 from test_averaging_contract import SPEC, Interrupted, train
 from test_free_contract import Fails, Slow, StopAt
 
@@ -21,6 +19,8 @@ from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.optim import Adam
 from sparkdl.strategies import AllReduce, ParameterServer
 from sparkdl.train import Callback, Run
+from tests.support.ranks import SOON_S
+from tests.support.reference import blobs, lasting_threads, mlp
 
 pytestmark = pytest.mark.long
 

@@ -7,8 +7,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from catalogue import LAYERS
-from reference import blobs, mlp
 from test_averaging_contract import train
 
 from sparkdl import nn
@@ -17,6 +15,8 @@ from sparkdl.optim import LAMB, SGD, Adam, Clip
 from sparkdl.strategies import AllReduce, ParameterServer
 from sparkdl.strategies.parameter_server.factors import FactorCodec, Factors, at_rows
 from sparkdl.train import Callback
+from tests.catalogue import LAYERS
+from tests.support.reference import blobs, mlp
 
 pytestmark = pytest.mark.long
 

@@ -13,9 +13,6 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
-from catalogue import FREE, StrategyCase
-from ranks import SOON_S
-from reference import blobs, lasting_threads, mlp
 from test_averaging_contract import Interrupted, train
 
 from sparkdl import nn
@@ -25,6 +22,9 @@ from sparkdl.errors import TrainingError
 from sparkdl.optim import SGD, Adam
 from sparkdl.strategies import Gossip, Hogwild, ParameterServer, TreeAggregate
 from sparkdl.train import Callback, Run, Training
+from tests.catalogue import FREE, StrategyCase
+from tests.support.ranks import SOON_S
+from tests.support.reference import blobs, lasting_threads, mlp
 
 pytestmark = pytest.mark.long
 

@@ -11,7 +11,7 @@ import pytest
 
 import sparkdl
 from sparkdl import nn
-from sparkdl.api.start import CheckpointPlan
+from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.optim import Adam, DiLoCo
 from sparkdl.strategies import (
@@ -23,7 +23,7 @@ from sparkdl.strategies import (
     ParameterServer,
     TreeAggregate,
 )
-from sparkdl.train import threads as cores
+from sparkdl.train.step import threads as cores
 
 pytestmark = pytest.mark.long
 

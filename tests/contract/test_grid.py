@@ -14,15 +14,15 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
-from catalogue import FREE, RELAXED, STRATEGIES, StrategyCase
-from conftest import DRAW
-from reference import blobs, mlp
 
 import sparkdl
 from sparkdl import nn, optim
 from sparkdl.api import CheckpointPlan
 from sparkdl.errors import ConfigError
 from sparkdl.train import EarlyStopping, Training
+from tests.catalogue import FREE, RELAXED, STRATEGIES, StrategyCase
+from tests.conftest import DRAW
+from tests.support.reference import blobs, mlp
 
 pytestmark = pytest.mark.long
 

@@ -10,10 +10,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from ranks import KINDS, SOON_S, group
 
 from sparkdl.comm import CommError, PeerAborted, Transport
 from sparkdl.comm.transport.wake_event import WakeEvent
+from tests.support.ranks import KINDS, SOON_S, group
 
 
 def receive(transport: Transport) -> float:

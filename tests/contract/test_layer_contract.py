@@ -8,11 +8,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
-from folding import within
 
 from sparkdl.nn import Array, BatchNorm, Ctx, Layout
 from sparkdl.nn.codec import decode_layer, encode
 from tests.catalogue import LAYERS, LayerCase
+from tests.support.case_groups import within
 
 ROWS = 5
 each_layer = pytest.mark.parametrize("case", LAYERS, ids=lambda case: case.id)

@@ -11,9 +11,6 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
-from doing import Does
-from ranks import SOON_S
-from reference import blobs, lasting_threads
 from test_peer_contract import Interrupted
 
 from sparkdl import nn
@@ -27,6 +24,9 @@ from sparkdl.strategies import AllReduce, ModelParallel, Strategy, TreeAggregate
 from sparkdl.strategies.model_parallel import choice
 from sparkdl.train import BestModel, EarlyStopping, Metric, Training
 from sparkdl.train.metrics import Accuracy, LogLoss, TopKAccuracy
+from tests.support.callbacks import Does
+from tests.support.ranks import SOON_S
+from tests.support.reference import blobs, lasting_threads
 
 SPEC = DataSpec(features=("features",), label="label", valid_fraction=0.25)
 DEEP = nn.Sequential([layer for units in (9, 8, 7, 6) for layer in (nn.Dense(units), nn.Tanh())] + [nn.Dense(3)])

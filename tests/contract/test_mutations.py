@@ -15,13 +15,13 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
-from conftest import DRAW
-from reference import blobs, mlp
 
 import sparkdl
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, SparkdlError
 from sparkdl.train import Training
+from tests.conftest import DRAW
+from tests.support.reference import blobs, mlp
 
 pytestmark = pytest.mark.long
 

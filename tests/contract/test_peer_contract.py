@@ -13,10 +13,6 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
-from catalogue import OPTIMIZERS, OptimizerCase
-from doing import Does
-from ranks import SOON_S, group, on_ranks
-from reference import blobs, lasting_threads, mlp
 
 from sparkdl import nn
 from sparkdl.api import CheckpointPlan, TrainedModel, fit
@@ -30,6 +26,10 @@ from sparkdl.errors import TrainingError
 from sparkdl.optim import LAMB, SGD, Adam, Clip, Cosine, OnPlateau, Optimizer, SlowMo
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, PeerStrategy, Strategy, TreeAggregate
 from sparkdl.train import BestModel, Callback, EarlyStopping, Run, Step, StopAtValue, TimeBudget, Training
+from tests.catalogue import OPTIMIZERS, OptimizerCase
+from tests.support.callbacks import Does
+from tests.support.ranks import SOON_S, group, on_ranks
+from tests.support.reference import blobs, lasting_threads, mlp
 
 SPEC = DataSpec(features=("features",), label="label")
 VALID = DataSpec(features=("features",), label="label", valid_fraction=0.25)

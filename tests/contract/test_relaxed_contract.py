@@ -8,8 +8,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from catalogue import RELAXED, StrategyCase
-from reference import Array, blobs, sgd_by_hand
 from test_averaging_contract import LR, Interrupted, first_weights, minibatches, train
 
 from sparkdl.api import CheckpointPlan
@@ -18,6 +16,8 @@ from sparkdl.comm.gossip import Exponential, Full, OnePeerExponential, RandomOut
 from sparkdl.errors import ConfigError
 from sparkdl.optim import Adam
 from sparkdl.strategies import Gossip, ModelAveraging
+from tests.catalogue import RELAXED, StrategyCase
+from tests.support.reference import Array, blobs, sgd_by_hand
 
 pytestmark = pytest.mark.long
 

@@ -9,7 +9,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from reference import blobs, mlp
 from test_averaging_contract import train
 from test_free_contract import Base
 
@@ -20,6 +19,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.optim import LAMB, SGD, Adam, Clip, OnPlateau
 from sparkdl.strategies import AllReduce, ModelAveraging, ParameterServer
 from sparkdl.train import Callback
+from tests.support.reference import blobs, mlp
 
 pytestmark = pytest.mark.long
 

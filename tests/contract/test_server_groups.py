@@ -10,7 +10,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from reference import blobs, lasting_threads, mlp
 from test_averaging_contract import train
 from test_free_contract import Fails
 from test_server_contract import Naps
@@ -20,6 +19,7 @@ from sparkdl.api import CheckpointPlan
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.optim import LAMB, SGD, Adam, Clip
 from sparkdl.strategies import AllReduce, ParameterServer
+from tests.support.reference import blobs, lasting_threads, mlp
 
 pytestmark = pytest.mark.long
 

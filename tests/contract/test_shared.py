@@ -7,7 +7,6 @@ import time
 
 import numpy as np
 import pytest
-from ranks import SOON_S
 
 from sparkdl.comm import (
     AllReducer,
@@ -26,7 +25,7 @@ from sparkdl.comm.arena_allreduce import SharedMemoryAllreduce, arenas, is_short
 from sparkdl.comm.chooser import Choice
 from sparkdl.comm.transport import memory_sharing as sharing_module
 from sparkdl.comm.transport.arena import COPIED
-from tests.ranks import group, held, nothing_kept, run
+from tests.support.ranks import SOON_S, group, held, nothing_kept, run
 
 DTYPES = ("float64", "float32", "float16", "int64", "int32", "int16", "int8", "uint8")
 MIB = 1 << 20

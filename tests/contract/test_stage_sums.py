@@ -10,9 +10,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from doing import Does
-from ranks import SOON_S
-from reference import Array, blobs, lasting_threads
 from test_compressed_training import BATCH, EPOCHS, FEEDBACK, LR, OUTPUTS, ROWS, Memories, Product, means, table
 from test_compressed_training import SPEC as SUMMED
 from test_model_parallel import DEEP, assert_equal, train
@@ -21,12 +18,15 @@ from test_peer_contract import Interrupted
 from sparkdl import nn
 from sparkdl.api import CheckpointPlan, TrainedModel, fit
 from sparkdl.comm.compress import DGC, BFloat16, Compressor, Float16, OneBit, PowerSGD, RandomK, Threshold, TopK
-from sparkdl.distributed.overlap import ReductionThread
+from sparkdl.distributed.reduce.overlap import ReductionThread
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.nn.initializers import Zeros
 from sparkdl.optim import SGD
 from sparkdl.strategies import AllReduce, ModelParallel, Strategy, TreeAggregate
 from sparkdl.train import Training
+from tests.support.callbacks import Does
+from tests.support.ranks import SOON_S
+from tests.support.reference import Array, blobs, lasting_threads
 
 SMALL = 3e-4  # MiB of a bucket, so that each layer has its own
 SHARED = [(2, 1, 1), (1, 1, 2), (2, 2, 1), (1, 2, 2), (3, 2, 1), (2, 1, 3), (2, 2, 2), (4, 1, 2), (8, 1, 1), (1, 1, 8)]

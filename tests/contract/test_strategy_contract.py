@@ -11,8 +11,6 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
-from catalogue import FREE, RELAXED, STRATEGIES, StrategyCase
-from reference import Array, blobs, mlp, sgd_by_hand, tolerance
 
 import sparkdl.strategies
 from sparkdl import nn
@@ -20,6 +18,8 @@ from sparkdl.api import TrainedModel, fit
 from sparkdl.data import DataSpec, LabelMap, Plan, ShardReader, spool_local
 from sparkdl.optim import SGD
 from sparkdl.train import Training
+from tests.catalogue import FREE, RELAXED, STRATEGIES, StrategyCase
+from tests.support.reference import Array, blobs, mlp, sgd_by_hand, tolerance
 
 CASES = [pytest.param(c, id=c.id) for c in STRATEGIES]
 SPEC = DataSpec(features=("features",), label="label")

@@ -11,7 +11,7 @@ import pytest
 from sparkdl.comm import gossip
 from sparkdl.comm.gossip import check_agreement, check_topology, mix, mixing_matrix, push_sum_mix, spectral_gap
 from tests.catalogue import TOPOLOGIES, TopologyCase
-from tests.ranks import group, run
+from tests.support.ranks import group, run
 
 SIZES = (1, 2, 3, 4, 5, 6, 7, 8, 9, 12, 16, 17, 31, 64)
 STEPS = range(7)

@@ -9,7 +9,6 @@ import time
 
 import numpy as np
 import pytest
-from ranks import SOON_S
 
 from sparkdl.comm import (
     CommError,
@@ -26,7 +25,18 @@ from sparkdl.comm import rendezvous as rendezvous_module
 from sparkdl.comm.transport import memory_sharing as sharing_module
 from sparkdl.comm.transport.frames import DTYPES
 from sparkdl.errors import ConfigError
-from tests.ranks import KINDS, SECRET, group, held, nothing_kept, on_ranks, options_of, run, thread_allgather
+from tests.support.ranks import (
+    KINDS,
+    SECRET,
+    SOON_S,
+    group,
+    held,
+    nothing_kept,
+    on_ranks,
+    options_of,
+    run,
+    thread_allgather,
+)
 
 MIB = 1 << 20
 

@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
-from reference import Array, blobs, mlp, tolerance
 
 from sparkdl import nn
 from sparkdl.api import CheckpointPlan, TrainedModel, fit
@@ -20,8 +19,9 @@ from sparkdl.errors import ConfigError
 from sparkdl.optim import Adam
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, ModelParallel, Strategy, TreeAggregate
 from sparkdl.train import Callback, Run, Training
-from sparkdl.train.joint_pass import JointPass
-from sparkdl.train.tree_sum import TreeSum, roots
+from sparkdl.train.deterministic.batched_pass import JointPass
+from sparkdl.train.deterministic.tree_sum import TreeSum, roots
+from tests.support.reference import Array, blobs, mlp, tolerance
 
 SPEC = DataSpec(features=("features",), label="label", valid_fraction=0.25)
 VIRTUAL = 8

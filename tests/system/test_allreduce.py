@@ -21,21 +21,22 @@ import numpy as np
 import pytest
 from pyspark import BarrierTaskContext, TaskContext, inheritable_thread_target
 from pyspark.sql import DataFrame, SparkSession
-from ranks import lasting_files, shared_files
-from reference import blobs, mlp, tolerance
 
 from sparkdl import nn
 from sparkdl.api import CheckpointPlan, TrainedModel, fit
-from sparkdl.backends import Slots, spark_blocked
-from sparkdl.backends.spark import SparkBackend
+from sparkdl.backends import Slots
+from sparkdl.backends.spark import watchdog as spark_blocked
+from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.comm import TransportOptions
 from sparkdl.data import DataSpec
-from sparkdl.data.spark import _write_task
+from sparkdl.data.spark.materialize import _write_task
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.nn.zoo import cnn
 from sparkdl.optim import SGD, Adam, Cosine
 from sparkdl.strategies import AllReduce
 from sparkdl.train import Callback, Run, Training
+from tests.support.ranks import lasting_files, shared_files
+from tests.support.reference import blobs, mlp, tolerance
 
 SPEC = DataSpec(features=("features",), label="label", valid_fraction=0.2)
 DIGITS = DataSpec(features=("pixels",), label="label", shape=(8, 8, 1), scale=1 / 16, valid_fraction=0.1)
@@ -368,7 +369,7 @@ def test_shards_of_a_lost_executor_are_written_before_its_workers_are_awaited(
                 rdd.persist(level)
 
     notes = tmp_path / "notes"
-    monkeypatch.setattr("sparkdl.data.spark._write_task", functools.partial(_write_and_note, str(notes)))
+    monkeypatch.setattr("sparkdl.data.spark.materialize._write_task", functools.partial(_write_and_note, str(notes)))
     model = train(df, net_with(Saboteur("SIGKILL", 6, str(tmp_path / "mark"))), callbacks=[Forgets()])
     assert_same(model, undisturbed)
     assert notes.read_text().split() == ["TaskContext"] * 4

@@ -13,7 +13,6 @@ import time
 
 import numpy as np
 import pytest
-from ranks import SOON_S
 
 from sparkdl.comm import (
     CommError,
@@ -30,7 +29,7 @@ from sparkdl.comm.transport.auth import ConnectionId, Identity, client_handshake
 from sparkdl.comm.transport.connector import Connector
 from sparkdl.comm.transport.handshake import MAX_REFUSALS, MIN_UNKNOWN
 from sparkdl.comm.transport.wake_event import WakeEvent
-from tests.ranks import SECRET, Processes, SilentConnections, lasting_files, shared_files
+from tests.support.ranks import SECRET, SOON_S, Processes, SilentConnections, lasting_files, shared_files
 
 pytestmark = pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="POSIX signals")
 

@@ -8,10 +8,11 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import connecting
 import numpy as np
 import pytest
-from submitting import environment
+
+from tests.support import connect_client as connecting
+from tests.support.spark_processes import environment
 
 pytestmark = [pytest.mark.long, pytest.mark.versions]
 

@@ -16,7 +16,6 @@ from pyspark.ml.linalg import Vectors
 from pyspark.ml.tuning import ParamGridBuilder, TrainValidationSplit, TrainValidationSplitModel
 from pyspark.sql import DataFrame, Row, SparkSession
 from pyspark.sql import functions as F
-from submitting import ROOT
 
 import sparkdl
 from sparkdl import tuning
@@ -30,6 +29,7 @@ from sparkdl.ml import (
 )
 from sparkdl.optim import Adam
 from sparkdl.train import Callback, EarlyStopping
+from tests.support.spark_processes import ROOT
 
 SMALL = {"name": "tabular", "hidden": 8, "members": 2, "dim": 4}
 RAW = ["age", "occupation", "capital_gain"]

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from sparkdl.backends.arrow_files import ArrowFiles, client_files
-from sparkdl.backends.spark_files import HadoopFiles, files_for
+from sparkdl.backends.spark.hadoop_fs import HadoopFiles, files_for
 from sparkdl.errors import ConfigError
+from sparkdl.storage.arrow_fs import ArrowFiles, client_files
 from sparkdl.storage.files import Files, LocalFiles, NoFileError, aside
 from sparkdl.storage.folders import publish_folder
 from sparkdl.storage.records import read_json, write_json

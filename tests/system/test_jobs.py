@@ -19,7 +19,8 @@ from pathlib import Path
 
 import pyarrow.parquet as pq
 import pytest
-from submitting import ROOT, environment
+
+from tests.support.spark_processes import ROOT, environment
 
 pytestmark = pytest.mark.long
 

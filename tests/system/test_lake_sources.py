@@ -13,13 +13,13 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from sparkdl.backends.spark_files import HadoopFiles
+from sparkdl.backends.spark.hadoop_fs import HadoopFiles
 from sparkdl.config import LakeConfig
 from sparkdl.errors import DataError
-from sparkdl.lake.manifest import Manifest
+from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.sources import open_source
 from sparkdl.lake.sources.listing import _hadoop_files, list_files
-from sparkdl.lake.statistics import Kinds, observe
+from sparkdl.lake.validation.statistics import Kinds, observe
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession

@@ -11,9 +11,9 @@ import pyarrow.dataset as ds
 import pytest
 
 from sparkdl.config import Config, load
-from sparkdl.lake.manifest import Manifest
-from sparkdl.lake.table import LakeTable
-from sparkdl.lake.window import plan_window
+from sparkdl.lake.partitions.dataset import LakeTable
+from sparkdl.lake.partitions.manifest import Manifest
+from sparkdl.lake.partitions.window import plan_window
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession

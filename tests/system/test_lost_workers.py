@@ -14,7 +14,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from reference import blobs, mlp
 from test_peer_processes import rank_process
 
 from sparkdl import nn
@@ -25,6 +24,7 @@ from sparkdl.data import DataSpec
 from sparkdl.optim import SGD
 from sparkdl.strategies import AllReduce, Gossip, Hogwild, ParameterServer, PeerStrategy
 from sparkdl.train import Callback, Run, Training
+from tests.support.reference import blobs, mlp
 
 pytestmark = pytest.mark.long
 

@@ -8,16 +8,14 @@ from typing import Any
 
 import numpy as np
 import pytest
-from catalogue import FREE, RELAXED, STRATEGIES, StrategyCase
 from pyspark.sql import DataFrame, SparkSession
-from reference import blobs
 from test_allreduce import QUICK, SPEC, Saboteur, assert_same, net_with, train
 
 from sparkdl import nn
 from sparkdl.backends import Slots
-from sparkdl.backends.spark import SparkBackend
+from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.data import Placement
-from sparkdl.data.spark import spool
+from sparkdl.data.spark.materialize import spool
 from sparkdl.errors import TrainingError
 from sparkdl.optim import SGD, Adam
 from sparkdl.strategies import (
@@ -29,8 +27,10 @@ from sparkdl.strategies import (
     PeerStrategy,
     TreeAggregate,
 )
-from sparkdl.strategies import peer_strategy as peers_module
+from sparkdl.strategies import peer as peers_module
 from sparkdl.train import Callback, Run
+from tests.catalogue import FREE, RELAXED, STRATEGIES, StrategyCase
+from tests.support.reference import blobs
 
 ELSEWHERE = ModelAveraging | Gossip | ParameterServer
 STAGES = (ModelParallel(2), ModelParallel(2, asynchronous=True))

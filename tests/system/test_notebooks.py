@@ -9,9 +9,9 @@ import nbformat
 import pytest
 from pyspark.ml import PipelineModel
 from pyspark.sql import SparkSession
-from submitting import ROOT, environment
 
 from scripts.run_notebooks import executed
+from tests.support.spark_processes import ROOT, environment
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

@@ -20,8 +20,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from ranks import SOON_S, lasting_files, shared_files
-from reference import blobs, mlp
 
 from sparkdl.api import TrainedModel, fit
 from sparkdl.backends import Backend, ProcessBackend
@@ -31,6 +29,8 @@ from sparkdl.errors import TrainingError
 from sparkdl.optim import Adam
 from sparkdl.strategies import AllReduce, ModelParallel, PeerStrategy
 from sparkdl.train import Callback, Run, Training
+from tests.support.ranks import SOON_S, lasting_files, shared_files
+from tests.support.reference import blobs, mlp
 
 SPEC = DataSpec(features=("features",), label="label", valid_fraction=0.2)
 EPOCHS, WORKERS = 30, 3
@@ -150,7 +150,7 @@ def test_no_restarts_left_names_who_was_lost() -> None:
 
 SUSPENDED = """
 import time
-from reference import blobs, mlp
+from tests.support.reference import blobs, mlp
 from sparkdl.api import fit
 from sparkdl.comm import TransportOptions
 from sparkdl.data import DataSpec

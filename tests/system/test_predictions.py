@@ -17,8 +17,8 @@ from pyspark.sql import functions as F
 
 import sparkdl
 from sparkdl import DataSpec, TrainedModel, Training
-from sparkdl.api.arrow_function import pandas_function
-from sparkdl.backends.spark_shared import share_once
+from sparkdl.api.inference.arrow_function import pandas_function
+from sparkdl.backends.spark.broadcast import share_once
 from sparkdl.errors import DataError
 from sparkdl.nn import Dense, ReLU, Sequential
 
@@ -216,7 +216,7 @@ def test_executors_map_one_file_of_weights(spark: SparkSession) -> None:
 def test_by_way_of_pandas_as_in_spark_4_0(
     model: TrainedModel, frame: DataFrame, expected: dict[float, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("sparkdl.api.scoring.arrow_function", pandas_function)
+    monkeypatch.setattr("sparkdl.api.inference.scoring.arrow_function", pandas_function)
     scored = model.transform(frame).select("x", "prediction", "probability").collect()
     assert {row.x: row.prediction for row in scored} == expected
     for row in scored:

@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING
 
 import pyarrow.dataset
 import pytest
-from submitting import ROOT, environment
 
 from sparkdl.config import Config, load
 from sparkdl.errors import DataError
 from sparkdl.lake import Night, Registry, ServedModel, retrain, retrain_range, score_partition
+from tests.support.spark_processes import ROOT, environment
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession

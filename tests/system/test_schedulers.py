@@ -9,7 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from submitting import ROOT, environment
+
+from tests.support.spark_processes import ROOT, environment
 
 pytestmark = pytest.mark.long
 

@@ -10,10 +10,11 @@ import pyarrow.parquet as pq
 import pytest
 from pyspark.sql import functions as F
 
-from sparkdl.data import DataSpec, spark_scan
-from sparkdl.data.spark import spool
-from sparkdl.data.spark_columns import read_by_spark
-from sparkdl.data.spark_scan import read_by_tasks
+from sparkdl.data import DataSpec
+from sparkdl.data.spark import parquet_scan as spark_scan
+from sparkdl.data.spark.columns import read_by_spark
+from sparkdl.data.spark.materialize import spool
+from sparkdl.data.spark.parquet_scan import read_by_tasks
 
 NAMES = ["text", "whole", "odd . name", "part"]
 SPEC = DataSpec(("whole", "text", "odd . name"), "part", columns={"whole": "category"}, valid_fraction=0.2)

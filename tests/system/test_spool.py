@@ -19,8 +19,8 @@ from pyspark.sql import functions as F
 from pyspark.sql.types import ArrayType, DoubleType, IntegerType, StringType, StructField, StructType
 
 from sparkdl.data import DataSpec, LabelMap, Plan, Shard, ShardReader, packed_rows, resolve, spool_local
-from sparkdl.data.spark import packing_of, readable, spool
-from sparkdl.data.spark_columns import _numbers_by_hash
+from sparkdl.data.spark.columns import _numbers_by_hash
+from sparkdl.data.spark.materialize import packing_of, readable, spool
 from sparkdl.errors import ConfigError, DataError, TrainingError
 
 SPEC = DataSpec(("x",), "y", shape=(3,), valid_fraction=0.2)

@@ -16,10 +16,10 @@ from typing import Any
 
 import pyspark
 import pytest
-from submitting import JVM, ROOT, environment
 
 from sparkdl.cli import job
 from sparkdl.config import load
+from tests.support.spark_processes import JVM, ROOT, environment
 
 pytestmark = pytest.mark.long
 SPARK = Path(pyspark.__file__).parent

@@ -15,8 +15,8 @@ import pytest
 from pyspark.sql import SparkSession
 
 import sparkdl
-from sparkdl.api.recipes import TabularRecipe
 from sparkdl.api.sources import spooled
+from sparkdl.api.training.presets import TabularRecipe
 from sparkdl.cli import job
 from sparkdl.cli.predicting import read_for
 from sparkdl.config import from_dict, load

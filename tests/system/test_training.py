@@ -25,14 +25,13 @@ from pyspark.ml.functions import vector_to_array
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
-from reference import blobs, mlp, tolerance
 from test_allreduce import alive
 
 import sparkdl
 from sparkdl import nn
 from sparkdl.api import CheckpointPlan, TrainedModel, fit
 from sparkdl.backends import base
-from sparkdl.backends.spark import tree_sum
+from sparkdl.backends.spark.classic.backend import tree_sum
 from sparkdl.cli import job
 from sparkdl.cli.predicting import Output
 from sparkdl.data import DataSpec
@@ -41,6 +40,7 @@ from sparkdl.nn.zoo import cnn
 from sparkdl.optim import SGD, Adam, Cosine
 from sparkdl.strategies import TreeAggregate
 from sparkdl.train import Callback, EarlyStopping, Run, Training
+from tests.support.reference import blobs, mlp, tolerance
 
 SPEC = DataSpec(features=("features",), label="label")
 DIGITS = DataSpec(features=("pixels",), label="label", shape=(8, 8, 1), scale=1 / 16, valid_fraction=0.1)
@@ -275,7 +275,7 @@ def test_workers_that_have_trained_do_not_go_through_all_that_they_loaded(spark:
 
     def watched(_: int) -> tuple[bool, int]:  # in here, so that workers need not load this module, and pytest with it
 
-        from sparkdl.train import gradient
+        from sparkdl.train.step import gradient
 
         return bool(gradient._open), len(gc.get_objects())
 
@@ -326,7 +326,7 @@ class LosesShards(Callback):
 
 
 def _forget(_: int) -> None:
-    from sparkdl.train import gradient
+    from sparkdl.train.step import gradient
 
     gradient._open.clear()
 

@@ -8,9 +8,6 @@ from typing import Any
 import numpy as np
 import pytest
 from pyspark.sql import SparkSession
-from reference import blobs
-from searching import SPACE, SPEC, fragile
-from submitting import ROOT
 
 from sparkdl.cli.tuning import run_tuning
 from sparkdl.config import load
@@ -18,13 +15,16 @@ from sparkdl.errors import TrainingError
 from sparkdl.strategies import AllReduce
 from sparkdl.train import Training
 from sparkdl.tuning import GridSearch, SuccessiveHalving, search
+from tests.support.reference import blobs
+from tests.support.search_cases import SPACE, SPEC, fragile
+from tests.support.spark_processes import ROOT
 
 
 def test_trials_are_tasks_over_one_spool(spark: SparkSession, caplog: pytest.LogCaptureFixture) -> None:
     context, rows = spark.sparkContext, blobs(160)
     folder, scratch = Path(context._temp_dir), Path(str(context.getConf().get("spark.local.dir")))
     before = set(folder.iterdir()), set(context._jsc.getPersistentRDDs())
-    caplog.set_level("INFO", "sparkdl.data.spark")
+    caplog.set_level("INFO", "sparkdl.data.spark.materialize")
     common: dict[str, Any] = {"sampler": SuccessiveHalving(5, 2, 2), "training": Training(epochs=2, seed=2)}
     found = search(spark.createDataFrame(rows).repartition(3), "mlp", SPEC, SPACE, **common)
     same = search(rows, "mlp", SPEC, SPACE, **common, slots=2)

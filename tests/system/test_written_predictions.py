@@ -15,7 +15,7 @@ from pyspark.sql import functions as F
 
 import sparkdl
 from sparkdl import DataSpec, Training
-from sparkdl.api.recipes import TabularRecipe
+from sparkdl.api.training.presets import TabularRecipe
 from sparkdl.cli.job import train
 from sparkdl.cli.predicting import Output, read_for, write
 from sparkdl.config import from_dict

@@ -11,8 +11,8 @@ from typing import NamedTuple, Protocol
 from pyspark.sql import DataFrame
 
 from sparkdl.config.retraining import LakeConfig
-from sparkdl.lake.manifest import Manifest, Partition
-from sparkdl.lake.values import canonical, typed
+from sparkdl.lake.partitions.manifest import Manifest, Partition
+from sparkdl.lake.partitions.values import canonical, typed
 
 __all__ = ["LakeFile", "LakeSource", "by_partition", "partition_of"]
 

@@ -13,9 +13,9 @@ from pyspark.sql import functions as F
 from pyspark.sql.pandas.types import from_arrow_type, to_arrow_schema
 from pyspark.sql.types import DataType, StructField, StructType
 
-from sparkdl.data.arrow_types import wider
-from sparkdl.data.spark import readable
-from sparkdl.data.spark_columns import named_column
+from sparkdl.data.io.arrow import wider
+from sparkdl.data.spark.columns import named_column
+from sparkdl.data.spark.materialize import readable
 from sparkdl.errors import DataError
 
 __all__ = ["Alike", "Inference", "groups_of", "united"]

@@ -9,7 +9,7 @@ from pyspark.sql import functions as F
 from pyspark.sql.types import DataType, DateType, DoubleType, MapType, NumericType, VariantType
 
 from sparkdl.config.retraining import PartitionType
-from sparkdl.data.spark_columns import named_column
+from sparkdl.data.spark.columns import named_column
 
 __all__ = ["among", "literal", "row_hash", "typed_column", "unit_hash"]
 

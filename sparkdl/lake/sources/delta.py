@@ -12,7 +12,7 @@ from pyspark.sql import functions as F
 from pyspark.sql.types import StructField, StructType
 
 from sparkdl.config.retraining import LakeConfig
-from sparkdl.data.spark_columns import named_column
+from sparkdl.data.spark.columns import named_column
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.sources.base import LakeFile
 from sparkdl.lake.sources.settings import listed_quickly

@@ -11,10 +11,10 @@ from pyspark.sql.pandas.types import from_arrow_type
 from pyspark.sql.types import StringType, StructField, StructType
 
 from sparkdl.config.retraining import LakeConfig
-from sparkdl.data.folders import partition_types, partition_values
-from sparkdl.data.spark_columns import named_column
+from sparkdl.data.io.hive_partitions import partition_types, partition_values
+from sparkdl.data.spark.columns import named_column
 from sparkdl.errors import DataError
-from sparkdl.lake.manifest import Manifest
+from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.sources.base import LakeFile, by_partition, partition_of
 from sparkdl.lake.sources.by_name import Alike, Inference, groups_of, united
 from sparkdl.lake.sources.columns import typed_column

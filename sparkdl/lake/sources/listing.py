@@ -10,7 +10,7 @@ from urllib.parse import unquote
 from py4j.protocol import Py4JJavaError
 from pyspark.sql import SparkSession
 
-from sparkdl.backends.spark_files import HadoopFiles
+from sparkdl.backends.spark.hadoop_fs import HadoopFiles
 from sparkdl.errors import DataError
 from sparkdl.lake.sources.base import LakeFile
 

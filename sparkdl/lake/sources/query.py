@@ -10,18 +10,18 @@ from pyspark.errors import PySparkException
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from sparkdl.backends.spark_errors import readable_errors
+from sparkdl.backends.spark.errors import readable_errors
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.data.schema import check_columns
-from sparkdl.data.spark import readable
-from sparkdl.data.spark_columns import named_column
+from sparkdl.data.spark.columns import named_column
+from sparkdl.data.spark.materialize import readable
 from sparkdl.errors import DataError
-from sparkdl.lake.manifest import Manifest, Partition
+from sparkdl.lake.partitions.manifest import Manifest, Partition
+from sparkdl.lake.partitions.values import canonical
 from sparkdl.lake.sources.base import LakeSource
 from sparkdl.lake.sources.columns import among, literal, row_hash, typed_column
 from sparkdl.lake.sources.settings import few_partitions
 from sparkdl.lake.sources.snapshots import SnapshotSource
-from sparkdl.lake.values import canonical
 
 __all__ = ["QuerySource"]
 

@@ -8,9 +8,9 @@ from typing import NamedTuple
 from pyspark.sql import DataFrame
 
 from sparkdl.config.retraining import LakeConfig
-from sparkdl.data.spark_columns import named_column
+from sparkdl.data.spark.columns import named_column
 from sparkdl.errors import DataError
-from sparkdl.lake.manifest import Manifest
+from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.sources.base import LakeFile, by_partition, partition_of
 from sparkdl.lake.sources.columns import typed_column
 

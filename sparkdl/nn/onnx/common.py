@@ -7,10 +7,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl.nn.activation import ReLU, Sigmoid, Tanh
 from sparkdl.nn.layer import Layer, Shape
-from sparkdl.nn.rectifier import Arctan, Arctanh, Log, Softplus
-from sparkdl.nn.recurrent import GRU, LSTM, SimpleRNN
+from sparkdl.nn.layers.activation import Arctan, Arctanh, Log, ReLU, Sigmoid, Softplus, Tanh
+from sparkdl.nn.layers.recurrent import GRU, LSTM, SimpleRNN
 
 __all__ = [
     "DOMAIN",

@@ -7,22 +7,20 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.nn.activation import LogSoftmax, Softmax
-from sparkdl.nn.conv import Conv2D
-from sparkdl.nn.conv1d import Conv1D
-from sparkdl.nn.conv_transpose import Conv2DTranspose
-from sparkdl.nn.dense import Dense
-from sparkdl.nn.dropout import Dropout
 from sparkdl.nn.layer import Layer, Params, Shape
-from sparkdl.nn.layer_norm import GroupNorm, LayerNorm
-from sparkdl.nn.norm import BatchNorm
+from sparkdl.nn.layers._window import image_window, side_padding
+from sparkdl.nn.layers.activation import ELU, GELU, LeakyReLU, LogSigmoid, LogSoftmax, SiLU, Softmax
+from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
+from sparkdl.nn.layers.conv1d import Conv1D
+from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.dropout import Dropout
+from sparkdl.nn.layers.layer_norm import GroupNorm, LayerNorm
+from sparkdl.nn.layers.normalization import BatchNorm
+from sparkdl.nn.layers.resize import Crop2D, PadChannels, UpSample2D, ZeroPad2D
+from sparkdl.nn.layers.shape import Flatten, Permute, Reshape
 from sparkdl.nn.onnx.common import ELEMENTWISE, Value, channels_first
 from sparkdl.nn.onnx.functions import log_sigmoid, silu
 from sparkdl.nn.onnx.writer import Writer
-from sparkdl.nn.rectifier import ELU, GELU, LeakyReLU, LogSigmoid, SiLU
-from sparkdl.nn.resize import Crop2D, PadChannels, UpSample2D, ZeroPad2D
-from sparkdl.nn.shape import Flatten, Permute, Reshape
-from sparkdl.nn.window import image_window, side_padding
 from sparkdl.ops.window import Padding, Pads, pair, resolve_padding
 
 __all__ = ["EMITTERS", "margin"]

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import numpy as np
 
-from sparkdl.nn.elementwise import Affine, Clip, Elementwise, HardSwish, Power, PReLU
 from sparkdl.nn.layer import Layer, Params
+from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise, HardSwish, Power, PReLU
+from sparkdl.nn.layers.parameter import Expand, Parameter
+from sparkdl.nn.layers.shape import Pad, Reduce, Slice, Take
 from sparkdl.nn.onnx.common import FUNCTIONS, Value
 from sparkdl.nn.onnx.emit import Emitter
 from sparkdl.nn.onnx.writer import Writer
-from sparkdl.nn.parameter import Expand, Parameter
-from sparkdl.nn.reduce import Reduce
-from sparkdl.nn.select import Pad, Slice, Take
 
 __all__ = ["FORMULA_EMITTERS"]
 

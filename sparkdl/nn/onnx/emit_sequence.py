@@ -6,17 +6,17 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.nn.attention import MultiHeadAttention, PositionalEncoding, sinusoids
-from sparkdl.nn.conv1d import AvgPool1D, MaxPool1D
-from sparkdl.nn.embedding import Embedding
 from sparkdl.nn.layer import Array, Layer, Params, Shape
+from sparkdl.nn.layers._window import image_window, side_padding
+from sparkdl.nn.layers.attention import MultiHeadAttention, PositionalEncoding, sinusoids
+from sparkdl.nn.layers.conv1d import AvgPool1D, MaxPool1D
+from sparkdl.nn.layers.embedding import Embedding
+from sparkdl.nn.layers.pooling import AvgPool2D, GlobalAvgPool, MaxPool2D
+from sparkdl.nn.layers.recurrent import GRU, LSTM, SimpleRNN
 from sparkdl.nn.onnx.common import LAYOUTS, GateLayout, Value, channels_first, steps_first
 from sparkdl.nn.onnx.emit import Emitter, margin
 from sparkdl.nn.onnx.functions import attention, attention_name
 from sparkdl.nn.onnx.writer import Writer, refused
-from sparkdl.nn.pool import AvgPool2D, GlobalAvgPool, MaxPool2D
-from sparkdl.nn.recurrent import GRU, LSTM, SimpleRNN
-from sparkdl.nn.window import image_window, side_padding
 from sparkdl.ops.window import Pair
 
 __all__ = ["SEQUENCE_EMITTERS"]

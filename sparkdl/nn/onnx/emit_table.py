@@ -6,11 +6,11 @@ import numpy as np
 
 from sparkdl.inputs import Inputs
 from sparkdl.nn.layer import Array, Layer, Params
-from sparkdl.nn.members import MemberDense, Members
+from sparkdl.nn.layers.batch_ensemble import MemberDense, Members
+from sparkdl.nn.layers.tabular import NUMBERS, TableEmbedding, part_key
 from sparkdl.nn.onnx.common import Value, plain_value
 from sparkdl.nn.onnx.emit import Emitter
 from sparkdl.nn.onnx.writer import Writer
-from sparkdl.nn.table import NUMBERS, TableEmbedding, part_key
 
 __all__ = ["TABLE_EMITTERS", "table_input"]
 

@@ -8,11 +8,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl.nn.graph import Node
+from sparkdl.nn.containers.graph import Merge, Node, merged_shape
 from sparkdl.nn.layer import Array, Layer, Shape, kind_of
-from sparkdl.nn.merge import Merge, merged_shape
-from sparkdl.nn.parameter import Parameter
-from sparkdl.nn.shape import Flatten, Permute, Reshape
+from sparkdl.nn.layers.parameter import Parameter
+from sparkdl.nn.layers.shape import Flatten, Permute, Reshape
 
 __all__ = ["Network", "Samples"]
 

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl.inputs import Input
-from sparkdl.nn.containers import Sequential
-from sparkdl.nn.graph import WHOLE, Graph, Node
+from sparkdl.nn.containers.graph import WHOLE, Graph, Node
+from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.layer import Array, Layer, Shape, kind_of
 from sparkdl.nn.layout import Layout
 from sparkdl.nn.onnx.common import DOMAIN

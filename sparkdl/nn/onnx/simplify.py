@@ -7,14 +7,12 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from sparkdl.nn.activation import Sigmoid
-from sparkdl.nn.elementwise import Affine, Elementwise
-from sparkdl.nn.graph import Node
+from sparkdl.nn.containers.graph import Node
 from sparkdl.nn.layer import Array, Layer
-from sparkdl.nn.rectifier import GELU, SiLU
-from sparkdl.nn.recurrent import GRU, LSTM, SimpleRNN
-from sparkdl.nn.select import Slice
-from sparkdl.nn.shape import Flatten
+from sparkdl.nn.layers.activation import GELU, Sigmoid, SiLU
+from sparkdl.nn.layers.elementwise import Affine, Elementwise
+from sparkdl.nn.layers.recurrent import GRU, LSTM, SimpleRNN
+from sparkdl.nn.layers.shape import Flatten, Slice
 
 __all__ = ["simplified"]
 

@@ -9,7 +9,7 @@ import functools
 
 import numpy as np
 
-from sparkdl.nn.elementwise import Affine, Clip, Elementwise
+from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise
 from sparkdl.nn.onnx.common import decimal
 from sparkdl.nn.onnx.operator import Operator
 from sparkdl.nn.onnx.reader import Operand, Reader, Taker

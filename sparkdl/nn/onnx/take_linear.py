@@ -7,20 +7,19 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl.nn.conv import Conv2D
-from sparkdl.nn.conv1d import Conv1D
-from sparkdl.nn.conv_transpose import Conv2DTranspose
-from sparkdl.nn.dense import Dense
-from sparkdl.nn.elementwise import Affine, Power
 from sparkdl.nn.layer import Array, Layer, Shape
-from sparkdl.nn.layer_norm import GroupNorm, LayerNorm, RMSNorm
-from sparkdl.nn.norm import BatchNorm
+from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
+from sparkdl.nn.layers.conv1d import Conv1D
+from sparkdl.nn.layers.conv3d import Conv3D
+from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.elementwise import Affine, Power
+from sparkdl.nn.layers.layer_norm import GroupNorm, LayerNorm, RMSNorm
+from sparkdl.nn.layers.normalization import BatchNorm
+from sparkdl.nn.layers.shape import Reduce
 from sparkdl.nn.onnx.operator import Operator
 from sparkdl.nn.onnx.reader import Operand, Reader, Taker
 from sparkdl.nn.onnx.take_math import arithmetic
 from sparkdl.nn.onnx.tensors import Tensor
-from sparkdl.nn.reduce import Reduce
-from sparkdl.nn.volume import Conv3D
 from sparkdl.ops.window import Pair
 
 __all__ = ["LINEAR", "ProductSteps", "channels_last", "padding", "paired", "steps", "take_matmul"]

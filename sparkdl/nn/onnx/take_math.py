@@ -10,20 +10,18 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.nn.activation import LogSoftmax, ReLU, Softmax, Tanh
-from sparkdl.nn.attention import PositionalEncoding
-from sparkdl.nn.conv import Conv2D
-from sparkdl.nn.conv1d import Conv1D
-from sparkdl.nn.conv_transpose import Conv2DTranspose
-from sparkdl.nn.dense import Dense
-from sparkdl.nn.elementwise import Affine, Clip, Elementwise, HardSwish, Power, PReLU
+from sparkdl.nn.containers.graph import Merge
 from sparkdl.nn.layer import Layer
-from sparkdl.nn.merge import Merge
+from sparkdl.nn.layers.activation import ELU, GELU, LeakyReLU, LogSoftmax, ReLU, Softmax, Softplus, Tanh
+from sparkdl.nn.layers.attention import PositionalEncoding
+from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
+from sparkdl.nn.layers.conv1d import Conv1D
+from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise, HardSwish, Power, PReLU
 from sparkdl.nn.onnx.common import ELEMENTWISE, FUNCTIONS, decimal, library
 from sparkdl.nn.onnx.operator import Operator
 from sparkdl.nn.onnx.reader import Operand, Reader, Taker
 from sparkdl.nn.onnx.tensors import Tensor
-from sparkdl.nn.rectifier import ELU, GELU, LeakyReLU, Softplus
 
 __all__ = ["MATH", "arithmetic"]
 

@@ -8,14 +8,14 @@ from collections.abc import Sequence
 import numpy as np
 
 from sparkdl.inputs import Input
-from sparkdl.nn.embedding import Embedding
-from sparkdl.nn.graph import WHOLE
+from sparkdl.nn.containers.graph import WHOLE
 from sparkdl.nn.layer import Array
+from sparkdl.nn.layers.embedding import Embedding
+from sparkdl.nn.layers.resize import Crop2D, PadChannels, ZeroPad2D
+from sparkdl.nn.layers.shape import Pad, Slice, Take
 from sparkdl.nn.onnx.operator import Operator
 from sparkdl.nn.onnx.reader import Padded, Reader, Taker
 from sparkdl.nn.onnx.tensors import MIXED, Tensor
-from sparkdl.nn.resize import Crop2D, PadChannels, ZeroPad2D
-from sparkdl.nn.select import Pad, Slice, Take
 
 __all__ = ["MOVES", "entries_of"]
 

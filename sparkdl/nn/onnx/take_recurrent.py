@@ -6,14 +6,14 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.nn.attention import MultiHeadAttention
 from sparkdl.nn.layer import Array
+from sparkdl.nn.layers.activation import LogSigmoid, SiLU
+from sparkdl.nn.layers.attention import MultiHeadAttention
 from sparkdl.nn.onnx.common import LAYOUTS, GateLayout
 from sparkdl.nn.onnx.operator import Operator
 from sparkdl.nn.onnx.reader import Reader, Taker
 from sparkdl.nn.onnx.take_move import entries_of
 from sparkdl.nn.onnx.tensors import Tensor
-from sparkdl.nn.rectifier import LogSigmoid, SiLU
 
 __all__ = ["RECURRENT", "function_of"]
 

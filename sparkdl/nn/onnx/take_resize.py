@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl.nn.layer import Array
+from sparkdl.nn.layers.resize import UpSample2D
 from sparkdl.nn.onnx.common import decimal, library
 from sparkdl.nn.onnx.fold import computed
 from sparkdl.nn.onnx.operator import Operator
@@ -20,7 +21,6 @@ from sparkdl.nn.onnx.reader import Reader, Taker
 from sparkdl.nn.onnx.take_linear import channels_last, take_matmul
 from sparkdl.nn.onnx.take_math import arithmetic
 from sparkdl.nn.onnx.take_move import entries_of
-from sparkdl.nn.resize import UpSample2D
 
 __all__ = ["RESIZES"]
 

@@ -5,17 +5,16 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from sparkdl.nn.conv1d import AvgPool1D, MaxPool1D
-from sparkdl.nn.elementwise import Elementwise, Power
 from sparkdl.nn.layer import Layer
+from sparkdl.nn.layers.conv1d import AvgPool1D, MaxPool1D
+from sparkdl.nn.layers.conv3d import AvgPool3D, MaxPool3D
+from sparkdl.nn.layers.elementwise import Elementwise, Power
+from sparkdl.nn.layers.pooling import AvgPool2D, GlobalAvgPool, MaxPool2D
+from sparkdl.nn.layers.shape import Pad, Reduce
 from sparkdl.nn.onnx.operator import Operator
 from sparkdl.nn.onnx.reader import Reader, Taker
 from sparkdl.nn.onnx.take_linear import channels_last, padding, steps
 from sparkdl.nn.onnx.tensors import MIXED, Tensor
-from sparkdl.nn.pool import AvgPool2D, GlobalAvgPool, MaxPool2D
-from sparkdl.nn.reduce import Reduce
-from sparkdl.nn.select import Pad
-from sparkdl.nn.volume import AvgPool3D, MaxPool3D
 
 __all__ = ["WINDOWS"]
 

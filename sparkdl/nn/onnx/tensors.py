@@ -14,10 +14,10 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl.nn.containers.graph import Merge
 from sparkdl.nn.layer import Array, Layer, Shape
-from sparkdl.nn.merge import Merge
+from sparkdl.nn.layers.parameter import Expand
 from sparkdl.nn.onnx.network import Network, Samples
-from sparkdl.nn.parameter import Expand
 
 __all__ = ["Axes", "Tensor", "Tensors"]
 

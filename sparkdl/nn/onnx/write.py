@@ -7,12 +7,12 @@ from collections.abc import Callable
 from typing import Any
 
 from sparkdl.inputs import Inputs
-from sparkdl.nn.checkpointed import Checkpointed
-from sparkdl.nn.containers import Concat, Residual, Sequential
-from sparkdl.nn.dropout import Dropout
-from sparkdl.nn.graph import WHOLE, Graph
+from sparkdl.nn.containers.checkpointed import Checkpointed
+from sparkdl.nn.containers.graph import WHOLE, Graph, Merge
+from sparkdl.nn.containers.sequential import Concat, Residual, Sequential
 from sparkdl.nn.layer import Array, Layer, Params, kind_of
-from sparkdl.nn.merge import Merge
+from sparkdl.nn.layers.dropout import Dropout
+from sparkdl.nn.layers.transformer import STAGES, TransformerBlock
 from sparkdl.nn.model import Model
 from sparkdl.nn.onnx.common import Value
 from sparkdl.nn.onnx.emit import EMITTERS
@@ -20,7 +20,6 @@ from sparkdl.nn.onnx.emit_formulas import FORMULA_EMITTERS
 from sparkdl.nn.onnx.emit_sequence import SEQUENCE_EMITTERS
 from sparkdl.nn.onnx.emit_table import TABLE_EMITTERS, table_input
 from sparkdl.nn.onnx.writer import Writer, refused
-from sparkdl.nn.transformer import STAGES, TransformerBlock
 
 __all__ = ["to_onnx", "written"]
 

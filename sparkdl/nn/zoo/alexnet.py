@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from sparkdl.nn.activation import ReLU
-from sparkdl.nn.conv import Conv2D
-from sparkdl.nn.dense import Dense
 from sparkdl.nn.layer import Layer, Shape
-from sparkdl.nn.pool import MaxPool2D
-from sparkdl.nn.shape import Flatten
+from sparkdl.nn.layers.activation import ReLU
+from sparkdl.nn.layers.conv import Conv2D
+from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.pooling import MaxPool2D
+from sparkdl.nn.layers.shape import Flatten
 from sparkdl.nn.zoo.parts import checked, dense_relu, dropped, is_small
 
 __all__ = ["alexnet"]

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sparkdl.nn.activation import ReLU, Tanh
-from sparkdl.nn.containers import Sequential
-from sparkdl.nn.conv import Conv2D
-from sparkdl.nn.dense import Dense
-from sparkdl.nn.dropout import Dropout
+from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.initializers import HeNormal
 from sparkdl.nn.layer import Layer, Shape
-from sparkdl.nn.norm import BatchNorm
-from sparkdl.nn.pool import AvgPool2D, MaxPool2D
-from sparkdl.nn.shape import Flatten
+from sparkdl.nn.layers.activation import ReLU, Tanh
+from sparkdl.nn.layers.conv import Conv2D
+from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.dropout import Dropout
+from sparkdl.nn.layers.normalization import BatchNorm
+from sparkdl.nn.layers.pooling import AvgPool2D, MaxPool2D
+from sparkdl.nn.layers.shape import Flatten
 
 __all__ = ["cnn", "lenet5"]
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sparkdl.nn.activation import ReLU
-from sparkdl.nn.containers import Concat, Sequential
-from sparkdl.nn.conv import Conv2D
-from sparkdl.nn.dense import Dense
+from sparkdl.nn.containers.sequential import Concat, Sequential
 from sparkdl.nn.layer import Layer, Shape
-from sparkdl.nn.norm import BatchNorm
-from sparkdl.nn.pool import AvgPool2D, GlobalAvgPool, MaxPool2D
+from sparkdl.nn.layers.activation import ReLU
+from sparkdl.nn.layers.conv import Conv2D
+from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.normalization import BatchNorm
+from sparkdl.nn.layers.pooling import AvgPool2D, GlobalAvgPool, MaxPool2D
 from sparkdl.nn.zoo.parts import checked, conv_bn_relu, is_small
 
 __all__ = ["densenet121", "densenet169", "densenet201"]

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from sparkdl.nn.containers import Concat, Sequential
-from sparkdl.nn.dense import Dense
+from sparkdl.nn.containers.sequential import Concat, Sequential
 from sparkdl.nn.layer import Layer, Shape
-from sparkdl.nn.pool import GlobalAvgPool, MaxPool2D
-from sparkdl.nn.window import PairLike
+from sparkdl.nn.layers._window import PairLike
+from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.pooling import GlobalAvgPool, MaxPool2D
 from sparkdl.nn.zoo.parts import checked, conv_bn_relu, dropped, is_small
 
 __all__ = ["googlenet"]

@@ -8,16 +8,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from sparkdl.inputs import Input, Inputs
-from sparkdl.nn.attention import PositionalEncoding
-from sparkdl.nn.containers import Sequential
-from sparkdl.nn.dense import Dense
-from sparkdl.nn.graph import Graph, Node
+from sparkdl.nn.containers.graph import Graph, Node
+from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.layer import Layer, Shape
-from sparkdl.nn.pool import GlobalAvgPool
-from sparkdl.nn.recurrent import GRU, LSTM
-from sparkdl.nn.table import TableEmbedding
-from sparkdl.nn.tokens import ListTokens
-from sparkdl.nn.transformer import TransformerBlock
+from sparkdl.nn.layers.attention import PositionalEncoding
+from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.pooling import GlobalAvgPool
+from sparkdl.nn.layers.recurrent import GRU, LSTM
+from sparkdl.nn.layers.tabular import TableEmbedding
+from sparkdl.nn.layers.tokens import ListTokens
+from sparkdl.nn.layers.transformer import TransformerBlock
 from sparkdl.nn.zoo.parts import dense_relu
 from sparkdl.nn.zoo.tables import columns_of
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sparkdl.nn.activation import ReLU
-from sparkdl.nn.containers import Sequential
-from sparkdl.nn.dense import Dense
-from sparkdl.nn.dropout import Dropout
+from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.initializers import HeNormal
 from sparkdl.nn.layer import Layer, Shape
-from sparkdl.nn.shape import Flatten
+from sparkdl.nn.layers.activation import ReLU
+from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.dropout import Dropout
+from sparkdl.nn.layers.shape import Flatten
 
 __all__ = ["mlp"]
 

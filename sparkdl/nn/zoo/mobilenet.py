@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from sparkdl.nn.dense import Dense
 from sparkdl.nn.layer import Layer, Shape
-from sparkdl.nn.pool import GlobalAvgPool
+from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.pooling import GlobalAvgPool
 from sparkdl.nn.zoo.parts import checked, conv_bn_relu, dropped, is_small
 
 __all__ = ["mobilenet_v1"]

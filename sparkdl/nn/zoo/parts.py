@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sparkdl.nn.activation import ReLU
-from sparkdl.nn.containers import Sequential
-from sparkdl.nn.conv import Conv2D
-from sparkdl.nn.dense import Dense
-from sparkdl.nn.dropout import Dropout
+from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.initializers import HeNormal, Ones, Zeros
 from sparkdl.nn.layer import Layer, Shape
-from sparkdl.nn.norm import BatchNorm
-from sparkdl.nn.window import PairLike
+from sparkdl.nn.layers._window import PairLike
+from sparkdl.nn.layers.activation import ReLU
+from sparkdl.nn.layers.conv import Conv2D
+from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.dropout import Dropout
+from sparkdl.nn.layers.normalization import BatchNorm
 from sparkdl.ops.window import Padding
 
 __all__ = ["SMALL", "checked", "conv_bn", "conv_bn_relu", "dense_relu", "dropped", "is_small"]

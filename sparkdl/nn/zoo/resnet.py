@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from sparkdl.nn.activation import ReLU
-from sparkdl.nn.containers import Residual, Sequential
-from sparkdl.nn.dense import Dense
+from sparkdl.nn.containers.sequential import Residual, Sequential
 from sparkdl.nn.layer import Layer, Shape
-from sparkdl.nn.pool import GlobalAvgPool, MaxPool2D
-from sparkdl.nn.resize import PadChannels
+from sparkdl.nn.layers.activation import ReLU
+from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.pooling import GlobalAvgPool, MaxPool2D
+from sparkdl.nn.layers.resize import PadChannels
 from sparkdl.nn.zoo.parts import checked, conv_bn, conv_bn_relu, is_small
 
 __all__ = [

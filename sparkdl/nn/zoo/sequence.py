@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from sparkdl.nn.attention import PositionalEncoding
-from sparkdl.nn.dense import Dense
-from sparkdl.nn.embedding import Embedding
 from sparkdl.nn.layer import Layer, Shape
-from sparkdl.nn.layer_norm import LayerNorm
-from sparkdl.nn.pool import GlobalAvgPool
-from sparkdl.nn.recurrent import LSTM
-from sparkdl.nn.transformer import TransformerBlock
+from sparkdl.nn.layers.attention import PositionalEncoding
+from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.embedding import Embedding
+from sparkdl.nn.layers.layer_norm import LayerNorm
+from sparkdl.nn.layers.pooling import GlobalAvgPool
+from sparkdl.nn.layers.recurrent import LSTM
+from sparkdl.nn.layers.transformer import TransformerBlock
 from sparkdl.nn.zoo.parts import checked, dropped
 
 __all__ = ["lstm_classifier", "transformer_classifier"]

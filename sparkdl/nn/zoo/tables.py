@@ -8,21 +8,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from sparkdl.inputs import Input, Inputs
-from sparkdl.nn.activation import ReLU
-from sparkdl.nn.containers import Sequential
-from sparkdl.nn.dense import Dense
-from sparkdl.nn.elementwise import Affine
-from sparkdl.nn.graph import Graph, Node
+from sparkdl.nn.containers.graph import Graph, Node
+from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.initializers import Zeros
 from sparkdl.nn.layer import Layer, Shape
-from sparkdl.nn.layer_norm import LayerNorm
-from sparkdl.nn.parameter import Parameter
-from sparkdl.nn.reduce import Reduce
-from sparkdl.nn.select import Slice, Take
-from sparkdl.nn.shape import Flatten, Permute, Reshape
-from sparkdl.nn.table import TableEmbedding
-from sparkdl.nn.tokens import FeatureTokens
-from sparkdl.nn.transformer import TransformerBlock
+from sparkdl.nn.layers.activation import ReLU
+from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.elementwise import Affine
+from sparkdl.nn.layers.layer_norm import LayerNorm
+from sparkdl.nn.layers.parameter import Parameter
+from sparkdl.nn.layers.shape import Flatten, Permute, Reduce, Reshape, Slice, Take
+from sparkdl.nn.layers.tabular import TableEmbedding
+from sparkdl.nn.layers.tokens import FeatureTokens
+from sparkdl.nn.layers.transformer import TransformerBlock
 from sparkdl.nn.zoo.parts import dense_relu
 
 __all__ = ["columns_of", "dcn_v2", "deepfm", "dlrm", "ft_transformer", "wide_deep"]

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from sparkdl.inputs import Inputs
-from sparkdl.nn.activation import ReLU
-from sparkdl.nn.containers import Sequential
-from sparkdl.nn.dense import Dense
+from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.initializers import LecunUniform
 from sparkdl.nn.layer import Shape
-from sparkdl.nn.members import MemberDense, Members
-from sparkdl.nn.table import TableEmbedding
+from sparkdl.nn.layers.activation import ReLU
+from sparkdl.nn.layers.batch_ensemble import MemberDense, Members
+from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.tabular import TableEmbedding
 from sparkdl.nn.zoo.parts import dropped
 
 __all__ = ["tabular"]

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sparkdl.nn.activation import ReLU
-from sparkdl.nn.conv import Conv2D
-from sparkdl.nn.dense import Dense
 from sparkdl.nn.layer import Layer, Shape
-from sparkdl.nn.norm import BatchNorm
-from sparkdl.nn.pool import MaxPool2D
-from sparkdl.nn.shape import Flatten
+from sparkdl.nn.layers.activation import ReLU
+from sparkdl.nn.layers.conv import Conv2D
+from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.normalization import BatchNorm
+from sparkdl.nn.layers.pooling import MaxPool2D
+from sparkdl.nn.layers.shape import Flatten
 from sparkdl.nn.zoo.parts import checked, dense_relu, is_small
 
 __all__ = ["vgg11", "vgg11_bn", "vgg13", "vgg13_bn", "vgg16", "vgg16_bn", "vgg19", "vgg19_bn"]

@@ -10,8 +10,8 @@ import numpy as np
 
 from sparkdl.comm import Transport, allgatherv
 from sparkdl.nn import Array, Model
-from sparkdl.train.tables import LargeTables
-from sparkdl.train.working_set import WorkingSet
+from sparkdl.train.sparse.embedding_tables import LargeTables
+from sparkdl.train.sparse.working_set import WorkingSet
 
 __all__ = ["ChangedRows", "RoundWeights"]
 

@@ -18,7 +18,7 @@ from sparkdl import simulate
 from sparkdl.backends.base import Backend, Shards, Slots
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
-from sparkdl.distributed.reduction import (
+from sparkdl.distributed.reduce.reduction import (
     CompressedSum,
     check_algorithm,
     check_hosts,
@@ -32,10 +32,10 @@ from sparkdl.optim import Average, Elastic, OuterOptimizer
 from sparkdl.strategies.averaging.driver import Rounds, RoundSteps, outer_state
 from sparkdl.strategies.averaging.rounds import ChangedRows, RoundWeights
 from sparkdl.strategies.base import Strategy
-from sparkdl.strategies.peer_strategy import PeerStrategy
+from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.strategies.tree_aggregate import DRIVER_BYTES_PER_S, STAGE_S
 from sparkdl.train import Loop, Part, Step, StepSums, StepVector, apply_update
-from sparkdl.train.changed_rows import TableRows
+from sparkdl.train.sparse.dirty_rows import TableRows
 from sparkdl.train.update import learning_rate
 
 __all__ = ["ModelAveraging"]

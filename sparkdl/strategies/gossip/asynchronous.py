@@ -13,8 +13,8 @@ from sparkdl.comm import CommError, Transport
 from sparkdl.comm.gossip import Bipartite, answer, ask, consensus_distance, stop_asking
 from sparkdl.comm.transport.metered import Metered
 from sparkdl.distributed.context import WorkerContext
-from sparkdl.distributed.reduction import reducer_for
-from sparkdl.distributed.work_queue import AsyncSteps, Service
+from sparkdl.distributed.reduce.reduction import reducer_for
+from sparkdl.distributed.worker.work_queue import AsyncSteps, Service
 from sparkdl.nn import Array
 from sparkdl.train import Part, StepSums, StepVector, apply_update
 

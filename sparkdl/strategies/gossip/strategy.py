@@ -29,13 +29,13 @@ from sparkdl.comm.gossip import (
 from sparkdl.comm.transport.metered import Metered
 from sparkdl.distributed.context import BY_RANK, WorkerContext, WorkerSteps
 from sparkdl.distributed.recovery import SurvivorStates
-from sparkdl.distributed.reduction import named_memories, reducer_for, restore_memories
+from sparkdl.distributed.reduce.reduction import named_memories, reducer_for, restore_memories
 from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, NATURAL, Interval
 from sparkdl.nn import Array
 from sparkdl.nn.layer import kind_of
 from sparkdl.strategies.gossip.asynchronous import PairwiseSteps
-from sparkdl.strategies.peer_strategy import PeerStrategy
+from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.train import Run, Step, StepVector, Task, apply_update
 
 __all__ = ["Gossip"]

@@ -13,7 +13,7 @@ import numpy as np
 
 from sparkdl.backends.base import Endpoint
 from sparkdl.comm import CommError, Metered, Transport
-from sparkdl.distributed.groups import NewGroup
+from sparkdl.distributed.worker.groups import NewGroup
 from sparkdl.nn import Array, Shape
 from sparkdl.strategies.model_parallel.grid import Grid
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl.nn import Array, SoftmaxCrossEntropy
-from sparkdl.nn.losses import kept_labels, row_weights
+from sparkdl.nn.losses.basic import kept_labels, row_weights
 from sparkdl.strategies.model_parallel.rows import RowExchange
 
 __all__ = ["Judged", "SlicedCrossEntropy"]

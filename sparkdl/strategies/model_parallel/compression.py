@@ -11,7 +11,7 @@ from sparkdl.comm import cuts
 from sparkdl.comm.compress import Compressor
 from sparkdl.comm.compress.base import finite
 from sparkdl.distributed.context import WorkerContext
-from sparkdl.distributed.reduction import MEMORY, CompressedSum
+from sparkdl.distributed.reduce.reduction import MEMORY, CompressedSum
 from sparkdl.nn import Array
 from sparkdl.strategies.model_parallel.group_sum import GroupSum
 from sparkdl.train import StepVector

@@ -14,7 +14,7 @@ import numpy as np
 from sparkdl.distributed.state_parts import ModelPart, ParameterSlice, StateParts
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Sequential, Shape, SoftmaxCrossEntropy
-from sparkdl.nn.containers import Child
+from sparkdl.nn.containers.sequential import Child
 from sparkdl.nn.cost import Cost
 from sparkdl.strategies.model_parallel.cuts import balanced_cuts
 from sparkdl.strategies.model_parallel.grid import Grid

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from sparkdl.comm import Transport
 from sparkdl.distributed.context import WorkerContext
-from sparkdl.distributed.overlap import Buckets, ReductionThread
-from sparkdl.distributed.reduction import reducer_for
+from sparkdl.distributed.reduce.overlap import Buckets, ReductionThread
+from sparkdl.distributed.reduce.reduction import reducer_for
 from sparkdl.nn import Array
 from sparkdl.nn.layout import Segment
 

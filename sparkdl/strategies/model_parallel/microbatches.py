@@ -10,7 +10,7 @@ import numpy as np
 from sparkdl.nn import Array
 from sparkdl.strategies.model_parallel.grid import Grid
 from sparkdl.train import Task
-from sparkdl.train.gradient import PartRows
+from sparkdl.train.step.gradient import PartRows
 
 __all__ = ["Microbatch", "Microbatches"]
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from itertools import accumulate
 
-from sparkdl.nn.containers import Child
+from sparkdl.nn.containers.sequential import Child
 
 __all__ = ["Kept", "NeededMemory"]
 

@@ -24,7 +24,7 @@ from sparkdl.strategies.model_parallel.rows import RowExchange
 from sparkdl.strategies.model_parallel.schedule import PIPELINE_SCHEDULES, Work
 from sparkdl.strategies.model_parallel.stage import Stage
 from sparkdl.train import Profile
-from sparkdl.train.gradient import DROPOUT
+from sparkdl.train.step.gradient import DROPOUT
 
 __all__ = ["StagePasses", "UpdatePasses"]
 

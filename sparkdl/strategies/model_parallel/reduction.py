@@ -12,8 +12,8 @@ from sparkdl.comm import Transport
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.compress.base import finite
 from sparkdl.comm.transport.subgroup import Subgroup
-from sparkdl.distributed.bucket_size import BucketSize
 from sparkdl.distributed.context import WorkerContext
+from sparkdl.distributed.reduce.overlap import BucketSize
 from sparkdl.nn import Array
 from sparkdl.optim.clip import norm
 from sparkdl.strategies.model_parallel.compression import StageCompression

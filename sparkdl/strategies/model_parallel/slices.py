@@ -28,9 +28,9 @@ from sparkdl.nn import (
     Shape,
     TransformerBlock,
 )
-from sparkdl.nn.containers import Child
+from sparkdl.nn.containers.sequential import Child
 from sparkdl.nn.initializers import Zeros
-from sparkdl.nn.window import counted, marked
+from sparkdl.nn.layers._window import counted, marked
 
 __all__ = ["HeadSlice", "InputSlice", "JoinedFeatures", "OutputSlice", "SlicedBlock"]
 

@@ -32,7 +32,7 @@ from sparkdl.nn import (
     Tanh,
     TransformerBlock,
 )
-from sparkdl.nn.containers import Child
+from sparkdl.nn.containers.sequential import Child
 from sparkdl.strategies.model_parallel.slices import HeadSlice, InputSlice, JoinedFeatures, OutputSlice, SlicedBlock
 from sparkdl.strategies.model_parallel.stage import Section
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from sparkdl.distributed.state_parts import ParameterSlice
 from sparkdl.nn import Array, Container, Ctx, Grads, Layer, Layout, Model, Params, Shape
-from sparkdl.nn.containers import Chain, Child, run_backward, run_forward
+from sparkdl.nn.containers.sequential import Chain, Child, run_backward, run_forward
 from sparkdl.nn.gradients import Gradients, zero_untouched
 from sparkdl.nn.layout import Constants, Segment
 

@@ -13,9 +13,9 @@ import numpy as np
 from sparkdl.backends.base import Backend, Shards, Slots
 from sparkdl.comm.compress import Compressor, Uncompressed, break_even
 from sparkdl.data import Placement
-from sparkdl.distributed.bucket_size import MIB
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
-from sparkdl.distributed.reduction import from_zero
+from sparkdl.distributed.reduce.overlap import MIB
+from sparkdl.distributed.reduce.reduction import from_zero
 from sparkdl.distributed.state_parts import StateParts
 from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, NATURAL, NON_NEGATIVE
@@ -27,7 +27,7 @@ from sparkdl.strategies.model_parallel.division import Division
 from sparkdl.strategies.model_parallel.grid import Grid
 from sparkdl.strategies.model_parallel.schedule import PIPELINE_SCHEDULES
 from sparkdl.strategies.model_parallel.worker import ModelParallelSteps
-from sparkdl.strategies.peer_strategy import PeerStrategy
+from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.train import Loop, Task
 
 __all__ = ["ModelParallel"]

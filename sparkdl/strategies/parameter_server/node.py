@@ -14,9 +14,9 @@ from sparkdl.backends.base import Endpoint
 from sparkdl.comm import CommError, Transport, allgather, broadcast
 from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext
-from sparkdl.distributed.groups import WorkerGroup
-from sparkdl.distributed.reduction import named_memories
-from sparkdl.distributed.work_queue import Service
+from sparkdl.distributed.reduce.reduction import named_memories
+from sparkdl.distributed.worker.groups import WorkerGroup
+from sparkdl.distributed.worker.work_queue import Service
 from sparkdl.errors import TrainingError
 from sparkdl.nn import Array
 from sparkdl.optim import Clip

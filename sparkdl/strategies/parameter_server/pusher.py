@@ -8,7 +8,7 @@ import time
 import numpy as np
 
 from sparkdl.distributed.context import WorkerContext
-from sparkdl.distributed.groups import WorkerGroup
+from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.nn import Array, Exchange
 from sparkdl.optim.clip import norm
 from sparkdl.strategies.parameter_server.node import ServerNode

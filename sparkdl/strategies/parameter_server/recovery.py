@@ -9,7 +9,7 @@ import numpy as np
 
 from sparkdl.distributed.context import BY_RANK
 from sparkdl.distributed.recovery import METRIC_SUMS, SurvivorStates
-from sparkdl.distributed.reduction import MEMORY
+from sparkdl.distributed.reduce.reduction import MEMORY
 from sparkdl.nn import Array
 from sparkdl.strategies.parameter_server.node import PART
 from sparkdl.strategies.parameter_server.slices import WHOLE

@@ -12,9 +12,9 @@ import numpy as np
 from sparkdl.comm import Transport
 from sparkdl.comm.compress import Compressor, CompressorState, Uncompressed
 from sparkdl.distributed.context import WorkerContext
-from sparkdl.distributed.groups import WorkerGroup
-from sparkdl.distributed.reduction import restore_memories
-from sparkdl.distributed.sharded_update import segments_within, slice_bounds
+from sparkdl.distributed.reduce.reduction import restore_memories
+from sparkdl.distributed.reduce.sharded_optimizer import segments_within, slice_bounds
+from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.nn import Array
 from sparkdl.nn.layout import Segment
 from sparkdl.strategies.parameter_server.client import ServerClient, SliceClient

@@ -18,7 +18,7 @@ from sparkdl.fields import COUNT, NATURAL
 from sparkdl.strategies.parameter_server.recovery import restore
 from sparkdl.strategies.parameter_server.weights import Damping
 from sparkdl.strategies.parameter_server.worker import AsyncServerSteps, ClockSteps, ServerSettings
-from sparkdl.strategies.peer_strategy import PeerStrategy
+from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.train import Run, Task, Training
 
 __all__ = ["ParameterServer"]

@@ -12,14 +12,14 @@ import numpy as np
 from sparkdl.comm import CommError, Transport
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.distributed.context import WorkerContext
-from sparkdl.distributed.groups import WorkerGroup
+from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.nn import Array
 from sparkdl.nn.layout import Segment
+from sparkdl.strategies.allreduce.sharded_embeddings import TableShards
 from sparkdl.strategies.parameter_server.client import TAG, Dtypes, Request, RequestKind, ServerClient
 from sparkdl.strategies.parameter_server.server import ReplicaNeighbours, Server
 from sparkdl.strategies.parameter_server.slices import WHOLE, ServerSettings, Slices
 from sparkdl.strategies.parameter_server.weights import Contribution, Update, WeightShard, WeightSlice
-from sparkdl.strategies.table_shards import TableShards
 from sparkdl.train import WorkingSet
 
 __all__ = ["TableClient", "TableServer", "TableSlice", "TableSlices"]

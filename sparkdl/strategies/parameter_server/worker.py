@@ -11,15 +11,15 @@ import numpy as np
 
 from sparkdl.comm import allgatherv, allreduce
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
-from sparkdl.distributed.groups import WorkerGroup
-from sparkdl.distributed.work_queue import AsyncSteps
+from sparkdl.distributed.worker.groups import WorkerGroup
+from sparkdl.distributed.worker.work_queue import AsyncSteps
 from sparkdl.nn import Array
 from sparkdl.strategies.parameter_server.node import ServerNode
 from sparkdl.strategies.parameter_server.pusher import Pusher
 from sparkdl.strategies.parameter_server.recovery import AT, RECENT
 from sparkdl.strategies.parameter_server.slices import ServerSettings
 from sparkdl.train import Part, Step, StepSums
-from sparkdl.train.changed_rows import TableRows
+from sparkdl.train.sparse.dirty_rows import TableRows
 from sparkdl.train.update import learning_rate
 
 __all__ = ["AsyncServerSteps", "ClockSteps", "ServerSettings"]

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl.api.recipes import TabularRecipe
+from sparkdl.api.training.presets import TabularRecipe
 from sparkdl.data import Categories, Category, DataSpec, Number, Sequence
 from sparkdl.nn import MSE, BinaryCrossEntropy, Dense
 from sparkdl.train import Training

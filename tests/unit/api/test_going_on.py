@@ -179,7 +179,7 @@ def test_the_network_of_a_table_stays_as_it_is(
     tmp_path: Path, loss: nn.Loss | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its sizes follow from the rows of the first training, and its last layer from the spread of their targets."""
-    monkeypatch.setattr("sparkdl.api.recipes.FEW_ROWS", 100)
+    monkeypatch.setattr("sparkdl.api.training.presets.FEW_ROWS", 100)
     rng, still = np.random.default_rng(0), {"optimizer": optim.SGD(1e-12), "training": Training(1), "workers": 1}
     spec = sparkdl.DataSpec(features=("a", "b"), label="y")
 

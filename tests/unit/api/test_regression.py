@@ -12,7 +12,7 @@ import pytest
 
 import sparkdl
 from sparkdl import DataSpec, Training, nn
-from sparkdl.api.recipes import TabularRecipe
+from sparkdl.api.training.presets import TabularRecipe
 from sparkdl.tuning import distill, ensemble
 
 X = np.random.default_rng(0).normal(size=(300, 3))

@@ -10,14 +10,14 @@ from typing import Any
 import numpy as np
 import pyarrow.parquet as pq
 import pytest
-from browser import opened
 
 import sparkdl
 from sparkdl import nn
 from sparkdl.__main__ import main
-from sparkdl.api.judging import _pictures
+from sparkdl.api.inspection.error_analysis import _pictures
 from sparkdl.dashboard.page import data_of
 from sparkdl.errors import DataError
+from tests.support.browser import opened
 
 WINE = "data/wine/test.parquet"
 

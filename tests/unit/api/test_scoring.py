@@ -13,11 +13,11 @@ import pytest
 from pyspark.sql import types as T
 
 from sparkdl.api import TrainedModel, fit
-from sparkdl.api.scoring import VECTOR, Outputs, Scorer
+from sparkdl.api.inference.scoring import VECTOR, Outputs, Scorer
 from sparkdl.data import DataSpec
 from sparkdl.errors import DataError
 from sparkdl.nn import Dense, GlobalAvgPool, Loss, MemberDense, MemberMean, Members, Sequential
-from sparkdl.nn.losses import MSE, BinaryCrossEntropy, SoftmaxCrossEntropy
+from sparkdl.nn.losses.basic import MSE, BinaryCrossEntropy, SoftmaxCrossEntropy
 from sparkdl.train import Training
 
 SHAPE = (512, 512, 3)  # 0.75 MiB as stored, 3 MiB for the network

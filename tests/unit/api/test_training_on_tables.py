@@ -13,7 +13,7 @@ import pytest
 import sparkdl
 from sparkdl import DataSpec
 from sparkdl.api import CheckpointPlan
-from sparkdl.api.recipes import Choices, TabularRecipe
+from sparkdl.api.training.presets import Choices, TabularRecipe
 from sparkdl.data import Category, Number, TableEncoder
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import MSE, MemberMean, SoftmaxCrossEntropy

@@ -20,8 +20,8 @@ from sparkdl.api import TrainedModel
 from sparkdl.cli import job
 from sparkdl.config import from_dict, load
 from sparkdl.data import Category, DataSpec, Number
-from sparkdl.data import encoder as encoder_module
 from sparkdl.data.labels import LabelMap
+from sparkdl.data.tabular import encoder as encoder_module
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.storage import records
 from sparkdl.strategies import AllReduce

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sparkdl.backends.spark_bytes import LEAD, content, from_bytes, from_file, to_bytes
+from sparkdl.backends.spark.serialization import LEAD, content, from_bytes, from_file, to_bytes
 
 
 def value() -> dict[str, Any]:

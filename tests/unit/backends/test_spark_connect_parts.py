@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 from pyspark.sql import SparkSession
 
-from sparkdl.backends import spark_connect_values
-from sparkdl.backends.spark_connect import _add, _compute, _is_here, bytes_of
-from sparkdl.backends.spark_connect_values import ConnectValue, received, sent, share_by_connect
+from sparkdl.backends.spark.connect import values as spark_connect_values
+from sparkdl.backends.spark.connect.backend import _add, _compute, _is_here, bytes_of
+from sparkdl.backends.spark.connect.values import ConnectValue, received, sent, share_by_connect
 from sparkdl.data import Handle
-from sparkdl.data.spark_handles import NOWHERE, handle_row
+from sparkdl.data.spark.handles import NOWHERE, handle_row
 
 
 @pytest.mark.parametrize("row_bytes", [7, 4 << 20])

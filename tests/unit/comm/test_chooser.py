@@ -26,8 +26,8 @@ from sparkdl.comm.cost import COSTS, LinkCost, schedule_seconds
 from sparkdl.comm.measure import TIMED_BYTES, measure_link
 from sparkdl.comm.schedules import ALLREDUCE
 from sparkdl.comm.topology import Hosts
-from tests.ranks import group
-from tests.ranks import run as on_threads
+from tests.support.ranks import group
+from tests.support.ranks import run as on_threads
 
 ETHERNET = LinkCost(alpha=50e-6, beta=8e-9, gamma=2e-10)  # 1 Gbit/s
 LOCAL = LinkCost(alpha=5e-6, beta=2e-10, gamma=1e-10)

@@ -13,7 +13,7 @@ from sparkdl.comm.collectives import allreduce
 from sparkdl.comm.compress import break_even, compressed_allreduce, powersgd
 from sparkdl.comm.compress.packing import as_rows, pack_codes, packed_bytes, unpack_codes
 from sparkdl.comm.transport.metered import Metered
-from tests.ranks import group, run
+from tests.support.ranks import group, run
 
 
 @dataclass(frozen=True)

@@ -28,7 +28,7 @@ from sparkdl.comm.gossip import (
     spectral_gap,
     stop_asking,
 )
-from tests.ranks import group, on_ranks, run
+from tests.support.ranks import group, on_ranks, run
 
 
 def test_neighbours():

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from ranks import group, on_ranks
 
 from sparkdl.comm import AllReducer, Transport, allreduce
 from sparkdl.comm.arena_allreduce import in_butterfly_order
 from sparkdl.comm.topology import Hosts
+from tests.support.ranks import group, on_ranks
 
 COUNT = 1001
 

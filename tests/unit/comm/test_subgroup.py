@@ -10,7 +10,7 @@ import pytest
 from sparkdl.comm import CommError, Metered, Transport, allreduce, broadcast, in_process_group
 from sparkdl.comm.arena_allreduce import arenas, zeros
 from sparkdl.comm.transport.subgroup import Subgroup
-from tests.ranks import group, run
+from tests.support.ranks import group, run
 
 RANKS = (4, 1, 3)
 

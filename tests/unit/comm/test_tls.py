@@ -14,7 +14,7 @@ from sparkdl.comm.transport.tls import tls_of, with_certificate
 from sparkdl.config import SCHEMA, Where
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import Strategy
-from tests.ranks import SECRET, group, on_ranks, run, thread_allgather, tls_options
+from tests.support.ranks import SECRET, group, on_ranks, run, thread_allgather, tls_options
 
 
 def sum_of_ranks(t) -> list[float]:

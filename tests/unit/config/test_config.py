@@ -21,14 +21,14 @@ from sparkdl.config import SCHEMA, Config, Where, from_dict, links_at, load, to_
 from sparkdl.data import Category, Flip, Number, RandomCrop, Time
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Dense, Flatten, Layer, Loss, ReLU, Sequential
-from sparkdl.nn.losses import MSE, Huber, SoftmaxCrossEntropy
+from sparkdl.nn.losses.basic import MSE, Huber, SoftmaxCrossEntropy
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import SGD, Adam, Clip, ConstantRate, Cosine, Optimizer, Schedule, StepDecay, WarmUp
 from sparkdl.simulate import Compute
 from sparkdl.strategies import Auto, TreeAggregate
-from sparkdl.train.callbacks import EarlyStopping, StopAtValue
+from sparkdl.train.callbacks.base import EarlyStopping, StopAtValue
+from sparkdl.train.config import Training
 from sparkdl.train.metrics import Accuracy, Metric, TopKAccuracy
-from sparkdl.train.task import Training
 from tests import catalogue
 
 CODE = ("my_net", "my_nett", "broken")

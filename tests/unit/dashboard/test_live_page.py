@@ -25,7 +25,7 @@ WINE = sparkdl.DataSpec(features=("alcohol", "hue"), label="cultivar", standardi
 def board(monkeypatch: pytest.MonkeyPatch) -> Board:
     """A board of this test's own."""
     board = Board()
-    monkeypatch.setattr("sparkdl.api.display.board", board)
+    monkeypatch.setattr("sparkdl.api.training.display.board", board)
     return board
 
 

@@ -4,11 +4,11 @@ import re
 from pathlib import Path
 
 import numpy as np
-from browser import opened
 
 from sparkdl.dashboard.collector import Collector
 from sparkdl.dashboard.page import page
 from sparkdl.train import Run
+from tests.support.browser import opened
 
 HOSTILE = "</script><script>document.title='taken'</script><img src=x onerror=\"document.title='taken'\">%SCRIPT%&amp;"
 

@@ -9,7 +9,7 @@ import pytest
 from sparkdl.dashboard.logged import Listener, Logged
 from sparkdl.dashboard.remarks import remarks
 from sparkdl.dashboard.workers import WorkerCourse, shares
-from sparkdl.train.usage import Usage, WorkerTable
+from sparkdl.train.profiling.usage import Usage, WorkerTable
 
 
 def spent(*rows: tuple[float, float, float], cpu: float = 1.0) -> WorkerTable:

@@ -13,7 +13,7 @@ import pytest
 from test_pack import VECTOR, dense, sparse
 
 from sparkdl.data import Category, DataInfo, DataSpec, Number, packed_rows, resolve
-from sparkdl.data.local import spool_local
+from sparkdl.data.shards.local import spool_local
 from sparkdl.errors import DataError
 
 ROWS = 40

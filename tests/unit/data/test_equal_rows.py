@@ -12,10 +12,10 @@ import pyarrow as pa
 import pytest
 
 from sparkdl.data import DataSpec, ShardReader, spool_local
-from sparkdl.data.equal_rows import Occurrences
-from sparkdl.data.hashing import in_validation
-from sparkdl.data.kinds import Number
-from sparkdl.data.vocabulary import FIRST
+from sparkdl.data.shards.duplicates import Occurrences
+from sparkdl.data.shards.hashing import in_validation
+from sparkdl.data.tabular.column_types import Number
+from sparkdl.data.tabular.vocabulary import FIRST
 
 RNG = np.random.default_rng(5)
 KINDS = RNG.permutation([*range(60), *range(60), *RNG.choice(60, 3880, p=RNG.dirichlet(np.full(60, 0.4)))])

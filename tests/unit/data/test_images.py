@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sparkdl.data import ColorJitter, Cutout, Flip, RandomCrop, augment
-from sparkdl.data.augment import AUGMENTATIONS, uniforms
-from sparkdl.data.images import decode, unpack_image
+from sparkdl.data.vision.augment import AUGMENTATIONS, uniforms
+from sparkdl.data.vision.decode import decode, unpack_image
 from sparkdl.errors import DataError
 
 RNG = np.random.default_rng(0)

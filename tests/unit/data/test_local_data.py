@@ -15,7 +15,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from sparkdl.data import DataInfo, DataSpec, LabelMap, Plan, ShardReader, read_path, spool_local, synthetic
-from sparkdl.data import reader as reader_module
+from sparkdl.data.shards import reader as reader_module
 from sparkdl.errors import ConfigError, DataError
 
 SPEC = DataSpec(("x",), "y", shape=(3,))

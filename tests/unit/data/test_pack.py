@@ -19,12 +19,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from sparkdl.data import DataSpec, Placement, packed_rows, resolve
-from sparkdl.data.hashing import combine, hash_column, hash_rows, in_validation, keyed, mix64, owner
-from sparkdl.data.moments import Moments
-from sparkdl.data.pack import pack_batches
-from sparkdl.data.records import record
-from sparkdl.data.shuffle_format import from_wire, to_wire
-from sparkdl.data.stats import Stats, complaint
+from sparkdl.data.shards.hashing import combine, hash_column, hash_rows, in_validation, keyed, mix64, owner
+from sparkdl.data.shards.pack import pack_batches
+from sparkdl.data.shards.records import record
+from sparkdl.data.shards.wire import from_wire, to_wire
+from sparkdl.data.stats.dataset import Stats, complaint
+from sparkdl.data.stats.moments import Moments
 from sparkdl.errors import DataError
 
 VECTOR = pa.struct([("type", pa.int8()), ("size", pa.int32()), ("indices", pa.list_(pa.int32())),
@@ -767,7 +767,7 @@ def test_statistics_survive_json_and_add_up():
 
 
 def test_distinct_labels_are_capped(monkeypatch):
-    monkeypatch.setattr("sparkdl.data.stats.MAX_LABELS", 3)
+    monkeypatch.setattr("sparkdl.data.stats.dataset.MAX_LABELS", 3)
     assert pack(batch([[1.0]] * 3, y=[5, 6, 7]))[1].labels == {5: 1, 6: 1, 7: 1}
     assert pack(batch([[1.0]] * 4, y=[5, 6, 7, 8]))[1].labels is None
     assert pack([batch([[1.0]] * 2, y=[5, 6]), batch([[1.0]] * 2, y=[7, 8])])[1].labels is None

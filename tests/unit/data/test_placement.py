@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from sparkdl.data import Placement
-from sparkdl.data.hashing import owner
+from sparkdl.data.shards.hashing import owner
 
 HASHES = np.random.default_rng(0).integers(0, 2**64, 1000, np.uint64)
 

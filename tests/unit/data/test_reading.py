@@ -115,7 +115,7 @@ def test_a_label_that_is_a_folder_s_name_stays_text(tmp_path):
 
 
 def test_csv_columns_have_a_type_that_suits_all_rows(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr("sparkdl.data.csv_files.BLOCK", 40)  # bytes, so that each block holds a few rows
+    monkeypatch.setattr("sparkdl.data.io.csv.BLOCK", 40)  # bytes, so that each block holds a few rows
     rows = [f'{i},{i},{i:03},"a\n,b{i}"' for i in range(50)] + ["3.5,x7,051,c"]
     (tmp_path / "a.csv").write_text("n,m,code,s\n" + "\n".join(rows))
     with gzip.open(tmp_path / "b.csv.gz", "wt") as f:

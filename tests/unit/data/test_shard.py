@@ -12,10 +12,10 @@ import pyarrow as pa
 import pytest
 
 from sparkdl.data import DataSpec, Handle, Piece, Placement, Shard, ShardMissing, resolve
-from sparkdl.data import shard as shard_module
-from sparkdl.data.pack import PackedRows, pack_batches
-from sparkdl.data.stats import Stats
-from sparkdl.data.writer import PartWriter, ShardWriter
+from sparkdl.data.shards import shard as shard_module
+from sparkdl.data.shards.pack import PackedRows, pack_batches
+from sparkdl.data.shards.writer import PartWriter, ShardWriter
+from sparkdl.data.stats.dataset import Stats
 from sparkdl.errors import TrainingError
 
 ROWS = 1000

@@ -27,12 +27,12 @@ from sparkdl.data import (
     packed_rows,
     resolve,
 )
-from sparkdl.data.encoder import TableEncoder
-from sparkdl.data.local import spool_local
-from sparkdl.data.pack import pack_batches
-from sparkdl.data.quantiles import knots_of
-from sparkdl.data.stats import Stats
-from sparkdl.data.vocabulary import Counts, Vocabulary, codes_of
+from sparkdl.data.shards.local import spool_local
+from sparkdl.data.shards.pack import pack_batches
+from sparkdl.data.stats.dataset import Stats
+from sparkdl.data.stats.quantiles import knots_of
+from sparkdl.data.tabular.encoder import TableEncoder
+from sparkdl.data.tabular.vocabulary import Counts, Vocabulary, codes_of
 from sparkdl.errors import DataError
 
 RNG = np.random.default_rng(5)
@@ -194,8 +194,8 @@ def test_only_training_rows_that_weigh_something_teach(tmp_path: Any) -> None:
 
 
 def test_what_is_learnt_does_not_depend_on_the_partitions(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sparkdl.data.quantiles.LEAST", 1000)
-    monkeypatch.setattr("sparkdl.data.quantiles.MOST", 1000)
+    monkeypatch.setattr("sparkdl.data.stats.quantiles.LEAST", 1000)
+    monkeypatch.setattr("sparkdl.data.stats.quantiles.MOST", 1000)
     rows = 5000  # more than the sample for quantiles holds
     table = pa.table(
         {
@@ -240,7 +240,7 @@ def test_dates_do_not_stand_for_times_whose_hour_counts(tmp_path: Path) -> None:
 
 
 def test_a_vocabulary_stays_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sparkdl.data.vocabulary.MAX_VALUES", 100)
+    monkeypatch.setattr("sparkdl.data.tabular.vocabulary.MAX_VALUES", 100)
     counts = Counts()
     for start in range(0, 5000, 50):
         counts.add(pa.array([*range(start, start + 50), -1, -2]), np.array([*[1] * 50, 30, 20]))

@@ -16,20 +16,20 @@ from typing import Any
 
 import numpy as np
 import pytest
-from ranks import SOON_S
 
 from sparkdl.comm import PeerAborted, TransportOptions
 from sparkdl.comm.transport import handshake as handshake_module
 from sparkdl.comm.transport.auth import ConnectionId, Identity, client_handshake
 from sparkdl.comm.transport.handshake import MAX_REFUSALS, MIN_UNKNOWN, Handshake
 from sparkdl.comm.transport.stream import stream_over
-from sparkdl.distributed import coordinator, wire
-from sparkdl.distributed import link as link_module
-from sparkdl.distributed.coordinator import GONE, Coordinator
-from sparkdl.distributed.link import Link
-from sparkdl.distributed.reports import MessageKind
+from sparkdl.distributed.driver import coordinator
+from sparkdl.distributed.driver.coordinator import GONE, Coordinator
+from sparkdl.distributed.protocol import wire
+from sparkdl.distributed.protocol.messages import MessageKind
+from sparkdl.distributed.worker import link as link_module
+from sparkdl.distributed.worker.link import Link
 from sparkdl.errors import TrainingError
-from tests.ranks import SECRET, SilentConnections, on_ranks, tls_options
+from tests.support.ranks import SECRET, SOON_S, SilentConnections, on_ranks, tls_options
 
 SIZE = 3
 MAX_BYTES = 1 << 20

@@ -12,14 +12,13 @@ from typing import Any
 
 import numpy as np
 import pytest
-from catalogue import LAYERS, LayerCase
-from ranks import SOON_S
 
 from sparkdl import nn
 from sparkdl.comm import PeerAborted, allreduce
-from sparkdl.distributed.overlap import Buckets, ReductionThread, bucket_bounds
-from sparkdl.nn.containers import run_backward, run_forward
-from tests.ranks import group, on_ranks
+from sparkdl.distributed.reduce.overlap import Buckets, ReductionThread, bucket_bounds
+from sparkdl.nn.containers.sequential import run_backward, run_forward
+from tests.catalogue import LAYERS, LayerCase
+from tests.support.ranks import SOON_S, group, on_ranks
 
 TAIL = 4
 CASES = [pytest.param(c, id=c.id) for c in LAYERS]

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from sparkdl.distributed.context import gather_own, split_own
-from tests.ranks import group, run
+from tests.support.ranks import group, run
 
 SIZE = 3
 

@@ -7,9 +7,8 @@ import itertools
 import numpy as np
 import pytest
 
-from sparkdl.distributed.coordinator import Report
-from sparkdl.distributed.messages import Message
-from sparkdl.distributed.reports import MessageKind
+from sparkdl.distributed.driver.coordinator import Report
+from sparkdl.distributed.protocol.messages import Message, MessageKind
 from sparkdl.distributed.state_parts import ModelPart, ParameterSlice, PartCollector, StateParts
 from sparkdl.errors import TrainingError
 from sparkdl.nn import Layout

@@ -8,11 +8,10 @@ import pytest
 
 from sparkdl.comm import CommError, PeerAborted, PeerLost, RendezvousError
 from sparkdl.data import ShardMissing
-from sparkdl.distributed.coordinator import GONE
+from sparkdl.distributed.driver.coordinator import GONE
+from sparkdl.distributed.driver.supervisor import GRACE_S, SETTLE_S, Abort, Cancel, Finish, SendMessage, Supervisor
 from sparkdl.distributed.failure import Failure, RankFailure
-from sparkdl.distributed.messages import Message
-from sparkdl.distributed.reports import MessageKind
-from sparkdl.distributed.supervisor import GRACE_S, SETTLE_S, Abort, Cancel, Finish, SendMessage, Supervisor
+from sparkdl.distributed.protocol.messages import Message, MessageKind
 from sparkdl.errors import ConfigError, TrainingError
 
 TIMEOUT_S, CONNECT_S = 30.0, 60.0

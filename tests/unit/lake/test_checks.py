@@ -12,10 +12,10 @@ import pytest
 
 from sparkdl.config import Limits
 from sparkdl.config.retraining import ChecksConfig
-from sparkdl.lake.checks import CheckReport, check_rows
-from sparkdl.lake.distribution import CategoryCounts, NumberBuckets, edges_of, population_stability
-from sparkdl.lake.drift import draw_drift
-from sparkdl.lake.statistics import Kinds, Observed, merged
+from sparkdl.lake.report.charts import draw_drift
+from sparkdl.lake.validation.checks import CheckReport, check_rows
+from sparkdl.lake.validation.distribution import CategoryCounts, NumberBuckets, edges_of, population_stability
+from sparkdl.lake.validation.statistics import Kinds, Observed, merged
 from sparkdl.storage.files import LocalFiles
 
 KINDS = Kinds(("x",), ("c",), ("list",))

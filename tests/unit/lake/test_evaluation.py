@@ -14,8 +14,8 @@ import sparkdl
 from sparkdl import nn
 from sparkdl.config.retraining import EvaluationConfig
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.lake.comparison import BUCKETS, scores_of
-from sparkdl.lake.evaluation import Score, Verdict, challenge, decide
+from sparkdl.lake.promotion.gate import Score, Verdict, challenge, decide
+from sparkdl.lake.promotion.scores import BUCKETS, scores_of
 from sparkdl.train import METRICS, Training
 
 ROWS = 4000

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from night_lake import TABLES, Tables, day, run_night
 
 import sparkdl
 from sparkdl.config import from_dict
-from sparkdl.lake.mlflow_mirror import mirror
-from sparkdl.lake.registry import Registry
+from sparkdl.lake.registry.mlflow import mirror
+from sparkdl.lake.registry.store import Registry
 from sparkdl.storage.files import LocalFiles
+from tests.support.lakes import TABLES, Tables, day, run_night
 
 mlflow = pytest.importorskip("mlflow")
 pytest.importorskip("sqlalchemy")  # for a database of its own; a tracking server needs none here

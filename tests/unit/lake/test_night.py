@@ -12,22 +12,22 @@ from typing import Any
 
 import numpy as np
 import pytest
-from night_lake import ROWS, TABLES, Found, Tables, day, run_night
-from stores import Killed
 
 import sparkdl
 from sparkdl import nn
 from sparkdl.config import Config, from_dict
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
-from sparkdl.lake.manifest import Manifest
-from sparkdl.lake.night import Night
-from sparkdl.lake.optimizer_state import OptimizerState
-from sparkdl.lake.records import all_records
-from sparkdl.lake.registry import Registry, Version
+from sparkdl.lake.partitions.manifest import Manifest
+from sparkdl.lake.registry.run_records import all_records
+from sparkdl.lake.registry.store import Registry, Version
+from sparkdl.lake.run.optimizer_state import OptimizerState
+from sparkdl.lake.run.runner import Night
 from sparkdl.optim import SGD, Adam
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.tensors import unpack
 from sparkdl.train import Run
+from tests.support.lakes import ROWS, TABLES, Found, Tables, day, run_night
+from tests.support.stores import Killed
 
 PHASES = ["3: listing the lake's partitions", "checking the new rows", "comparing the versions", "publishing"]
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from sparkdl.lake.chart import Mark, bars, marks
-from sparkdl.lake.page import nights_page
-from sparkdl.lake.registry import Promotion
+from sparkdl.lake.registry.store import Promotion
+from sparkdl.lake.report.charts import Mark, bars, marks
+from sparkdl.lake.report.page import nights_page
 
 VOID = {"meta", "polyline", "line", "br"}
 

@@ -10,12 +10,12 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from stores import Killed, MemoryFiles
 
 from sparkdl.errors import ConfigError
-from sparkdl.lake import registry as module
-from sparkdl.lake.registry import Registry, Version
+from sparkdl.lake.registry import store as module
+from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.storage.files import Files, LocalFiles
+from tests.support.stores import Killed, MemoryFiles
 
 
 def added(registry: Registry, serves: bool = True, **about: Any) -> Version:

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from night_lake import TABLES, Tables, day, run_night
 
 from sparkdl.__main__ import main
 from sparkdl.config import from_dict
-from sparkdl.lake.registry import Registry
+from sparkdl.lake.registry.store import Registry
 from sparkdl.storage.files import LocalFiles
+from tests.support.lakes import TABLES, Tables, day, run_night
 
 Say = Callable[..., str]
 

@@ -11,9 +11,9 @@ import pytest
 
 from sparkdl.config import EvaluationConfig, WindowConfig
 from sparkdl.errors import DataError
-from sparkdl.lake.manifest import Changes, Manifest, Partition
-from sparkdl.lake.values import canonical
-from sparkdl.lake.window import Window, plan_window
+from sparkdl.lake.partitions.manifest import Changes, Manifest, Partition
+from sparkdl.lake.partitions.values import canonical
+from sparkdl.lake.partitions.window import Window, plan_window
 
 
 def lake(digests: Mapping[str, str] | str, kind: Any = "int", **limits: str) -> Manifest:

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from sparkdl.nn import AdaptiveAvgPool1D, AdaptiveAvgPool2D, AdaptiveMaxPool1D, AdaptiveMaxPool2D, Array, Ctx, Layer
-from tests.onnx_node import channels_first, channels_last
+from tests.support.onnx_node import channels_first, channels_last
 
 RNG = np.random.default_rng(37)
 SIZES = [(1, 1), (3, 2), (7, 7), (4, 5), (5, 8), (9, 3)]  # over (7, 5): that divide, that do not, and that are larger

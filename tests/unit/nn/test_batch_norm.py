@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from sparkdl.nn.layer import Array, Ctx
-from sparkdl.nn.norm import BatchNorm
+from sparkdl.nn.layers.normalization import BatchNorm
 from sparkdl.ops import norm
 from sparkdl.ops.norm import batch_norm, batch_norm_grad, batch_norm_grad_sums, channel_sum, mean_var, moment_sums
-from tests.onnx_node import channels_first, channels_last, run_node
+from tests.support.onnx_node import channels_first, channels_last, run_node
 
 RNG = np.random.default_rng(23)
 SHAPES = [(6, 3), (64, 1), (3, 4, 5, 2), (2, 3, 3, 7), (4, 8, 8, 600), (5, 2, 1500)]

@@ -31,7 +31,7 @@ from sparkdl.nn import (
     SoftmaxCrossEntropy,
 )
 from sparkdl.nn.codec import decode_layer, decode_loss, encode
-from sparkdl.nn.losses import Huber
+from sparkdl.nn.losses.basic import Huber
 
 
 @dataclass(frozen=True)
@@ -163,7 +163,7 @@ def test_a_class_of_one_s_own_may_be_called_like_another() -> None:
 
     _, newest = define(), define()
     assert type(decode_layer(json.loads(json.dumps(encode(newest()))))) is newest
-    assert type(decode_layer({"kind": "tanh"})).__module__ == "sparkdl.nn.activation"
+    assert type(decode_layer({"kind": "tanh"})).__module__ == "sparkdl.nn.layers.activation"
 
 
 @pytest.mark.parametrize(
@@ -173,7 +173,7 @@ def test_a_class_of_one_s_own_may_be_called_like_another() -> None:
         ({"kind": "sequential", "layers": [{"kind": "__main__:Twist"}]}, r"layers\[0\]: Twist .* a notebook or a main"),
         ({"kind": "subprocess:Popen"}, "Popen is a class of your own"),
         ({"kind": f"{__name__}:json"}, "json is a class of your own"),
-        ({"kind": "sparkdl.nn.losses:MSE"}, "MSE is a class of your own"),  # a loss is no layer
+        ({"kind": "sparkdl.nn.losses.basic:MSE"}, "MSE is a class of your own"),  # a loss is no layer
     ],
     ids=str,
 )

@@ -30,7 +30,7 @@ from sparkdl.nn import (
     Tanh,
     Zeros,
 )
-from sparkdl.nn.containers import run_backward, run_forward
+from sparkdl.nn.containers.sequential import run_backward, run_forward
 from sparkdl.nn.layer import Layer
 from sparkdl.ops.algorithms import ALGORITHMS
 

@@ -6,13 +6,13 @@ import numpy as np
 import pytest
 from scipy.signal import correlate2d
 
-from sparkdl.nn.conv import Conv2D
 from sparkdl.nn.layer import Ctx
+from sparkdl.nn.layers.conv import Conv2D
 from sparkdl.ops import conv
 from sparkdl.ops.conv import conv2d, conv2d_grad_data, conv2d_grad_weights
 from sparkdl.ops.window import Window, resolve_padding
-from tests.conv_cases import CASES, Case, by_loops, each_case
-from tests.onnx_node import channels_first, channels_last, run_node
+from tests.support.conv_cases import CASES, Case, by_loops, each_case
+from tests.support.onnx_node import channels_first, channels_last, run_node
 
 RNG = np.random.default_rng(5)
 

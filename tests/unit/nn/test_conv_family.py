@@ -20,7 +20,7 @@ from sparkdl.nn import (
     RandomNormal,
 )
 from sparkdl.ops.pad import MODES, pad2d, pad2d_grad
-from tests.onnx_node import channels_first, channels_last, run_node
+from tests.support.onnx_node import channels_first, channels_last, run_node
 
 RNG = np.random.default_rng(23)
 NUMPY_MODES = {"zeros": "constant", "reflect": "reflect", "replicate": "edge", "circular": "wrap"}

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from sparkdl.nn import initializers as init
-from sparkdl.nn.table import _Rows
+from sparkdl.nn.layers.tabular import _Rows
 
 DENSE, CONV = (300, 200), (3, 3, 40, 60)
 FANS = {DENSE: (300, 200), CONV: (3 * 3 * 40, 3 * 3 * 60)}

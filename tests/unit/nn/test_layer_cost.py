@@ -14,7 +14,7 @@ from sparkdl.nn import Cost, Ctx, Layout
 from sparkdl.nn.cost import tree
 from sparkdl.nn.zoo import ZOO
 from tests.catalogue import LAYERS, LayerCase
-from tests.counting import Counter, Number, dot, largest, numbers, sigmoid, together, total, values
+from tests.support.counters import Counter, Number, dot, largest, numbers, sigmoid, together, total, values
 
 Loop = Callable[[Any, Any, Any], Any]  # (layer, parameters, x) -> y, for one sample
 

@@ -32,7 +32,7 @@ from sparkdl.nn import (
     for_inference,
 )
 from sparkdl.ops import layer_norm as kernels
-from tests.onnx_node import channels_first, run_node
+from tests.support.onnx_node import channels_first, run_node
 
 RNG = np.random.default_rng(41)
 

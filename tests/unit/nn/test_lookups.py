@@ -7,8 +7,8 @@ import pytest
 
 from sparkdl.inputs import Input, Inputs
 from sparkdl.nn import Dense, Embedding, Flatten, Graph, Layer, MemberMean, Node, Sequential, SoftmaxCrossEntropy, Take
-from sparkdl.nn.lookups import table_lookups
 from sparkdl.nn.model import Model
+from sparkdl.nn.transforms.sparse_lookups import table_lookups
 from sparkdl.nn.zoo import ZOO
 
 SHAPE = Inputs([Input("n"), Input("city", size=7), Input("z", (2,), bins=4), Input("tags", (3,), size=9)])

@@ -39,8 +39,8 @@ from sparkdl.nn.onnx.common import library
 from sparkdl.nn.onnx.write import WALKERS
 from sparkdl.nn.zoo import ZOO
 from tests.catalogue import LAYERS, LayerCase
-from tests.onnx_cases import outputs
-from tests.onnx_foreign import Foreign, close, onnx_outputs
+from tests.support.onnx_cases import outputs
+from tests.support.onnx_foreign import Foreign, close, onnx_outputs
 
 RNG = np.random.default_rng(11)
 

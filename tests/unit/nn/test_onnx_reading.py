@@ -26,8 +26,8 @@ from sparkdl.nn import (
     SiLU,
 )
 from sparkdl.nn.onnx import from_onnx, to_onnx
-from tests.onnx_cases import claimed, outputs, refusals
-from tests.onnx_foreign import Foreign, close, onnx_outputs
+from tests.support.onnx_cases import claimed, outputs, refusals
+from tests.support.onnx_foreign import Foreign, close, onnx_outputs
 
 RNG = np.random.default_rng(5)
 HALF = np.float32(0.5)

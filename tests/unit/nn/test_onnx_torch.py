@@ -16,8 +16,8 @@ import pytest
 from sparkdl.nn import MSE, Array, Ctx, Model, Shape
 from sparkdl.nn.onnx import from_onnx, to_onnx
 from tests.catalogue import GOLDEN
-from tests.onnx_cases import outputs
-from tests.onnx_foreign import close, onnx_outputs
+from tests.support.onnx_cases import outputs
+from tests.support.onnx_foreign import close, onnx_outputs
 
 RNG = np.random.default_rng(6)
 ROOT = Path(__file__).resolve().parents[3]

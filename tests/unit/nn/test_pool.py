@@ -10,12 +10,12 @@ import numpy as np
 import pytest
 
 from sparkdl.compiled import compiling
-from sparkdl.nn.conv1d import MaxPool1D
 from sparkdl.nn.layer import Array, Ctx, Layer
-from sparkdl.nn.pool import AvgPool2D, GlobalAvgPool, MaxPool2D
+from sparkdl.nn.layers.conv1d import MaxPool1D
+from sparkdl.nn.layers.pooling import AvgPool2D, GlobalAvgPool, MaxPool2D
 from sparkdl.ops import pool
 from sparkdl.ops.window import resolve_padding
-from tests.onnx_node import channels_first, channels_last, run_node
+from tests.support.onnx_node import channels_first, channels_last, run_node
 
 RNG = np.random.default_rng(11)
 

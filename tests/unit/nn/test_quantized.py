@@ -8,14 +8,14 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
-from sparkdl.backends.spark_bytes import from_bytes, to_bytes
+from sparkdl.backends.spark.serialization import from_bytes, to_bytes
 from sparkdl.errors import ModelFormatError
 from sparkdl.nn import Array, Model, thaw
-from sparkdl.nn.quantized import quantized
+from sparkdl.nn.transforms.quantize import quantized
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.tensors import pack, unpack
-from sparkdl.train.persist import ModelState, load_model, save_model
-from sparkdl.train.weights import read_weights
+from sparkdl.train.checkpoint.model_io import ModelState, load_model, save_model
+from sparkdl.train.checkpoint.warm_start import read_weights
 
 FILES = LocalFiles()
 NETS = {
@@ -78,7 +78,7 @@ def test_matrices_of_another_shape_are_refused(tmp_path: Path, monkeypatch: pyte
     save_model(FILES, str(tmp_path / "model"), ModelState(*quantized(*model_of("dense")[:2])))
     path, changed = tmp_path / "model/weights.safetensors", "dense_0/W"
     tensors = unpack(path.read_bytes())
-    monkeypatch.setattr("sparkdl.train.persist.check_seal", lambda *_: None)
+    monkeypatch.setattr("sparkdl.train.checkpoint.model_io.check_seal", lambda *_: None)
     for other, message in (
         ({changed: tensors[changed][1:]}, "not those of its net"),
         ({changed: tensors[changed][:, 1:]}, "lacks a scale for each of its columns"),

@@ -11,7 +11,7 @@ import scipy.stats
 
 from sparkdl.nn import ELU, GELU, Arctan, Arctanh, Ctx, Layer, LeakyReLU, Log, LogSigmoid, SiLU, Softplus
 from sparkdl.ops import gelu as kernels
-from tests.onnx_node import run_node
+from tests.support.onnx_node import run_node
 
 X = np.array([-1e30, -1000.0, -88.0, -12.0, -3.0, -1.0, -1e-8, 0.0, 1e-8, 0.3, 1.0, 3.0, 30.0, 1000.0, 1e30])
 dtypes = pytest.mark.parametrize("dtype", [np.float32, np.float64])

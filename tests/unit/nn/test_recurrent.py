@@ -10,8 +10,8 @@ import pytest
 from scipy.special import expit
 
 from sparkdl.nn import GRU, LSTM, MSE, Array, Ctx, Embedding, Layout, Model, Sequential, SimpleRNN
-from sparkdl.nn.dropout import draw_kept
-from tests.onnx_node import run_node
+from sparkdl.nn.layers.dropout import draw_kept
+from tests.support.onnx_node import run_node
 
 RNG = np.random.default_rng(61)
 T, D, H = 7, 4, 3

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from sparkdl.nn import Crop2D, Ctx, Layer, Permute, Reshape, UpSample2D, ZeroPad2D
-from tests.onnx_node import channels_first, channels_last, run_node
+from tests.support.onnx_node import channels_first, channels_last, run_node
 
 RNG = np.random.default_rng(31)
 

@@ -12,7 +12,7 @@ from safetensors.numpy import save_file
 
 from sparkdl.errors import ModelFormatError
 from sparkdl.nn import Array, Ctx, Layout, from_torchvision
-from sparkdl.nn.torchvision import is_torchvision, torchvision_names
+from sparkdl.nn.transforms.torchvision import is_torchvision, torchvision_names
 from sparkdl.nn.zoo import ZOO
 from sparkdl.storage import LocalFiles
 from sparkdl.train import load_weights

@@ -11,7 +11,7 @@ import pytest
 from sparkdl import nn, optim
 from sparkdl.nn import Array, Ctx, Model
 from sparkdl.nn.gradients import Gradients
-from sparkdl.nn.transfer import matching
+from sparkdl.nn.transforms.transfer import matching
 from sparkdl.nn.zoo import ZOO
 from tests.catalogue import LAYERS, NETWORKS, LayerCase, NetworkCase
 

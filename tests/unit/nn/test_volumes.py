@@ -9,7 +9,7 @@ import pytest
 
 from sparkdl.nn import Array, AvgPool3D, BatchNorm, Conv3D, Ctx, GlobalAvgPool, Layer, MaxPool3D
 from sparkdl.ops import volume
-from tests.onnx_node import channels_first, channels_last
+from tests.support.onnx_node import channels_first, channels_last
 
 RNG = np.random.default_rng(31)
 

@@ -15,7 +15,7 @@ from sparkdl.nn import Conv2D, Ctx
 from sparkdl.ops import algorithms, conv, direct, fft, winograd
 from sparkdl.ops.algorithms import ALGORITHMS, Problem, by_rule, choose, preferring, tune
 from sparkdl.ops.window import Window
-from tests.conv_cases import CASES, Case, by_loops, each_case
+from tests.support.conv_cases import CASES, Case, by_loops, each_case
 
 RNG = np.random.default_rng(6)
 PADDED = Window((3, 3), pads=((1, 1), (1, 1)))

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from catalogue import OPTIMIZERS, OptimizerCase
 
 from sparkdl.compiled import compiling
+from tests.catalogue import OPTIMIZERS, OptimizerCase
 
 pytest.importorskip("numba")
 

@@ -9,9 +9,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from submitting import ROOT
 
 from sparkdl import versions
+from tests.support.spark_processes import ROOT
 
 
 def imported(code: str, **environment: str) -> str:
@@ -46,8 +46,8 @@ def test_another_python(monkeypatch: pytest.MonkeyPatch) -> None:
         versions.check()
 
 
-CLIENT = "import sparkdl.api, sparkdl.cli.job, sparkdl.backends.spark_connect"
-CLASSIC = "import sparkdl.api, sparkdl.cli.job, sparkdl.backends.spark"
+CLIENT = "import sparkdl.api, sparkdl.cli.job, sparkdl.backends.spark.connect.backend"
+CLASSIC = "import sparkdl.api, sparkdl.cli.job, sparkdl.backends.spark.classic.backend"
 
 
 @pytest.mark.parametrize(
@@ -65,4 +65,4 @@ def test_each_kind_of_session_does_without_what_the_other_needs(
 
 def test_workers_that_score_do_without_pandas() -> None:
     """Importing it takes each worker of a new application a second."""
-    assert imported("import sys; sys.modules['pandas'] = None; import sparkdl.lake.comparison") == ""
+    assert imported("import sys; sys.modules['pandas'] = None; import sparkdl.lake.promotion.scores") == ""

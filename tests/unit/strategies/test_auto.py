@@ -8,7 +8,6 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from reference import blobs, mlp
 
 from sparkdl.api import fit
 from sparkdl.backends import LocalBackend, Member, Peers, Shards, Slots
@@ -19,6 +18,7 @@ from sparkdl.errors import TrainingError
 from sparkdl.strategies import AllReduce, Auto, Strategy, TreeAggregate
 from sparkdl.strategies.tree_aggregate import FixedCost
 from sparkdl.train import Callback, Training
+from tests.support.reference import blobs, mlp
 
 
 @pytest.mark.parametrize(

@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from reference import blobs, mlp
 
 from sparkdl.api import fit
 from sparkdl.backends import Slots
 from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import AllReduce, ModelAveraging
+from tests.support.reference import blobs, mlp
 
 
 @pytest.mark.parametrize("mode", [AllReduce, ModelAveraging])

@@ -6,17 +6,17 @@ from collections.abc import Sequence
 
 import numpy as np
 import pytest
-from ranks import group
 
 from sparkdl.comm import CommError
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.nn import Array, Dense, Embedding, Flatten, Model, Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.layout import Segment
+from sparkdl.strategies.allreduce.sharded_embeddings import TableShards
 from sparkdl.strategies.parameter_server.client import TAG, Request, RequestKind
 from sparkdl.strategies.parameter_server.tables import TableServer, TableSlice
 from sparkdl.strategies.parameter_server.weights import Contribution, OnArrival, Update
-from sparkdl.strategies.table_shards import TableShards
-from sparkdl.train.tables import LargeTable, LargeTables
+from sparkdl.train.sparse.embedding_tables import LargeTable, LargeTables
+from tests.support.ranks import group
 
 ROWS = 10
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from reference import blobs, mlp
 
 import sparkdl
 from sparkdl.api import CheckpointPlan
 from sparkdl.errors import ConfigError
 from sparkdl.tracking import TensorBoard
+from tests.support.reference import blobs, mlp
 
 pytest.importorskip("tensorboardX")
 accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")

@@ -14,7 +14,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.nn import MSE, Array, Dense, Flatten, Loss, Sequential, SoftmaxCrossEntropy
 from sparkdl.optim import SGD
 from sparkdl.train import Training
-from sparkdl.train.mixup import Mixture, mixture
+from sparkdl.train.step.mixup import Mixture, mixture
 
 SPEC = DataSpec(("pixels",), "label", shape=(4, 5, 3), scale=1 / 255)
 RNG = np.random.default_rng(3)

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from sparkdl.errors import ConfigError
-from sparkdl.train import callbacks as module
-from sparkdl.train.callbacks import (
+from sparkdl.train.callbacks import base as module
+from sparkdl.train.callbacks.base import (
     BestModel,
     Callback,
     Callbacks,
@@ -20,9 +20,9 @@ from sparkdl.train.callbacks import (
     StopAtValue,
     TimeBudget,
 )
+from sparkdl.train.callbacks.monitor import direction
 from sparkdl.train.history import History
-from sparkdl.train.monitor import direction
-from sparkdl.train.run import Run
+from sparkdl.train.state import Run
 
 
 def fresh(figures: tuple[str, ...] = ()) -> Run:

@@ -12,13 +12,11 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
-from doing import Does
-from folding import within
 
 import sparkdl
 from sparkdl import CheckpointPlan, DataSpec, Training
-from sparkdl.distributed.link import Link
-from sparkdl.distributed.reports import MessageKind
+from sparkdl.distributed.protocol.messages import MessageKind
+from sparkdl.distributed.worker.link import Link
 from sparkdl.errors import ModelFormatError
 from sparkdl.nn import BatchNorm, Ctx, Dense, Embedding, Flatten, Layout, Sequential
 from sparkdl.nn.initializers import Zeros
@@ -27,10 +25,15 @@ from sparkdl.optim import Adam
 from sparkdl.optim.outer import SlowMo
 from sparkdl.storage.files import LocalFiles
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, ParameterServer, Strategy, TreeAggregate
-from sparkdl.train import Callback, Checkpoints, Run, changed_rows, checkpoint_files, tables
-from sparkdl.train.changed_rows import RowMarks
-from sparkdl.train.checkpoint_files import newest_checkpoint
-from sparkdl.train.tables import LargeTable, LargeTables
+from sparkdl.train import Callback, Checkpoints, Run
+from sparkdl.train.checkpoint import reader as checkpoint_files
+from sparkdl.train.checkpoint.reader import newest_checkpoint
+from sparkdl.train.sparse import dirty_rows as changed_rows
+from sparkdl.train.sparse import embedding_tables as tables
+from sparkdl.train.sparse.dirty_rows import RowMarks
+from sparkdl.train.sparse.embedding_tables import LargeTable, LargeTables
+from tests.support.callbacks import Does
+from tests.support.case_groups import within
 
 SHAPES = {"a/W": (2, 3), "ids/E": (900, 3), "b/W": (4,), "words/E": (500, 1), "words/b": (500,)}
 LAYOUT = Layout({n: ParamSpec(s, Zeros()) for n, s in SHAPES.items()} | {"mean": ParamSpec((5,), Zeros(), False)})

@@ -16,9 +16,9 @@ from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.nn import Dense, Layout, Sequential
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.lock import Lock
-from sparkdl.train.callbacks import Callbacks, EarlyStopping
-from sparkdl.train.checkpoint import Checkpoints
-from sparkdl.train.run import Run
+from sparkdl.train.callbacks.base import Callbacks, EarlyStopping
+from sparkdl.train.checkpoint.writer import Checkpoints
+from sparkdl.train.state import Run
 
 LAYOUT = Layout(Sequential([Dense(4), Dense(2)]).specs((3,)))
 

@@ -14,7 +14,6 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from reference import blobs, mlp, steps
 
 import sparkdl
 from sparkdl import nn
@@ -26,6 +25,7 @@ from sparkdl.errors import ConfigError, DataError, Interrupted, TrainingError
 from sparkdl.optim import SGD, Adam, Clip, OnPlateau, StepDecay
 from sparkdl.strategies.tree_aggregate import tree_depth
 from sparkdl.train import Callback, Run, TimeBudget, Training
+from tests.support.reference import blobs, mlp, steps
 
 SPEC = DataSpec(features=("features",), label="label")
 VALID = DataSpec(features=("features",), label="label", valid_fraction=0.25)

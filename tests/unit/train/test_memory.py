@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from sparkdl.ops.scratch import scratch
-from sparkdl.train import memory
+from sparkdl.train.step import allocator as memory
 
 
 def faults() -> int:

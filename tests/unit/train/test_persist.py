@@ -16,10 +16,10 @@ from safetensors.numpy import load_file, save_file
 from sparkdl.errors import ConfigError, ModelFormatError, TrainingError
 from sparkdl.nn import BatchNorm, Dense, Model, ReLU, Sequential, SoftmaxCrossEntropy, Tanh
 from sparkdl.storage.files import LocalFiles
+from sparkdl.train.checkpoint.model_io import ModelState, load_model, save_model
+from sparkdl.train.checkpoint.warm_start import load_weights
 from sparkdl.train.history import History
 from sparkdl.train.metrics import F1, Accuracy, TopKAccuracy
-from sparkdl.train.persist import ModelState, load_model, save_model
-from sparkdl.train.weights import load_weights
 
 FILES = LocalFiles()
 MODEL = Model(

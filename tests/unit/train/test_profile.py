@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from sparkdl.nn import Ctx, Dense, Model, ReLU, Sequential, SoftmaxCrossEntropy
-from sparkdl.train import profile as module
-from sparkdl.train.profile import Profile
+from sparkdl.train.profiling import profile as module
+from sparkdl.train.profiling.profile import Profile
 
 
 @pytest.fixture

@@ -10,11 +10,11 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sparkdl.train import lines
-from sparkdl.train import progress as module
-from sparkdl.train.callbacks import Callbacks
-from sparkdl.train.progress import Progress, epoch_line
-from sparkdl.train.run import Run
+from sparkdl.train.callbacks import progress as lines
+from sparkdl.train.callbacks import progress as module
+from sparkdl.train.callbacks.base import Callbacks
+from sparkdl.train.callbacks.progress import Progress, epoch_line
+from sparkdl.train.state import Run
 
 RECORD = {
     "epoch": 3,

@@ -7,7 +7,7 @@ import json
 import numpy as np
 import pytest
 
-from sparkdl.train.run import Run, RunState
+from sparkdl.train.state import Run, RunState
 
 
 def a_run(at: float) -> Run:

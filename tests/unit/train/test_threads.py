@@ -13,8 +13,8 @@ import pytest
 
 from sparkdl import nn
 from sparkdl.nn import Array, Ctx, Exchange, Model
-from sparkdl.train import threads as threads_module
-from sparkdl.train.threads import Threads, cores
+from sparkdl.train.step import threads as threads_module
+from sparkdl.train.step.threads import Threads, cores
 
 RNG = np.random.default_rng(5)
 

@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
-from doing import Does
 
 import sparkdl
 from sparkdl import DataSpec, Training
@@ -21,9 +20,11 @@ from sparkdl.nn import Ctx, Dense, Embedding, Flatten, Model, ReLU, Sequential, 
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import SGD, AdaGrad, Adam, Clip, Optimizer
 from sparkdl.strategies import AllReduce, ModelAveraging, ParameterServer, Strategy, TreeAggregate
-from sparkdl.train import Callback, Run, Task, tables
-from sparkdl.train.tables import LargeTables
-from sparkdl.train.working_set import WorkingSet
+from sparkdl.train import Callback, Run, Task
+from sparkdl.train.sparse import embedding_tables as tables
+from sparkdl.train.sparse.embedding_tables import LargeTables
+from sparkdl.train.sparse.working_set import WorkingSet
+from tests.support.callbacks import Does
 
 SPEC = DataSpec(("shop", "day", "x"), "y")
 VALUES = 900

@@ -7,17 +7,17 @@ from typing import Any
 
 import numpy as np
 import pytest
-from reference import blobs
 from test_search import people
 
 import sparkdl
 from sparkdl import nn
-from sparkdl.api.recipes import TabularRecipe
+from sparkdl.api.training.presets import TabularRecipe
 from sparkdl.errors import ConfigError
 from sparkdl.optim import Adam
 from sparkdl.train import Training
-from sparkdl.train.distillation import Teacher
+from sparkdl.train.step.distillation import Teacher
 from sparkdl.tuning import distill, ensemble, fit_ensemble
+from tests.support.reference import blobs
 
 SPEC = sparkdl.DataSpec(("features",), "label", valid_fraction=0.25)
 TABLE = sparkdl.DataSpec(("age", "job"), "y")

@@ -14,8 +14,6 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
-from reference import blobs
-from searching import SPACE, SPEC, fragile
 
 import sparkdl
 from sparkdl import nn
@@ -36,6 +34,8 @@ from sparkdl.tuning import (
 )
 from sparkdl.tuning.journal import TrialRecord
 from sparkdl.tuning.settings import TrialSettings
+from tests.support.reference import blobs
+from tests.support.search_cases import SPACE, SPEC, fragile
 
 ROWS = blobs(160)
 EPOCHS = Training(epochs=4, seed=2)

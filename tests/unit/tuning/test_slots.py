@@ -7,12 +7,12 @@ from typing import Any
 
 import numpy as np
 import pytest
-from reference import blobs
-from searching import SPEC
 
 from sparkdl.data import Handle, spool_local
-from sparkdl.data.shard import Shard
+from sparkdl.data.shards.shard import Shard
 from sparkdl.tuning.spark_slots import handle_here
+from tests.support.reference import blobs
+from tests.support.search_cases import SPEC
 
 
 class Part:

@@ -1,0 +1,1 @@
+"""Scoring and export of trained models."""

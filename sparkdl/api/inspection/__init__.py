@@ -1,0 +1,1 @@
+"""Evaluation, calibration, feature importance and reports."""

@@ -1,0 +1,1 @@
+"""The `fit` entry point, its presets and resumption."""

@@ -1,0 +1,1 @@
+"""Memory-mapped shard files and the minibatches read from them."""

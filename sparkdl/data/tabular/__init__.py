@@ -1,0 +1,1 @@
+"""Column types, vocabularies and feature encoding for tabular data."""

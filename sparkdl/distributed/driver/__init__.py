@@ -1,0 +1,1 @@
+"""Launch and supervision of ranks on the driver."""

@@ -1,0 +1,200 @@
+"""The driver's side of its connections with the workers: receives their reports, and answers."""
+
+from __future__ import annotations
+
+import logging
+import queue
+import socket
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from types import TracebackType
+from typing import Any, NamedTuple, Self
+
+from sparkdl.comm.transport.addresses import listen
+from sparkdl.comm.transport.auth import ConnectionId, Identity, Refused, server_handshake
+from sparkdl.comm.transport.handshake import HANDSHAKE_S, Handshake, Handshakes
+from sparkdl.comm.transport.options import TransportOptions
+from sparkdl.comm.transport.tls import tls_of
+from sparkdl.distributed.protocol.messages import ABORT, ALIVE, GATHER, Array, Message, report_schemas
+from sparkdl.distributed.protocol.wire import Wire
+from sparkdl.distributed.worker.link import DRIVER_HEARTBEATS
+
+__all__ = ["GONE", "Coordinator", "Report"]
+
+log = logging.getLogger(__name__)
+
+GONE = "gone"  # the kind of a report that a connection has ended
+IDLE_S = 60.0
+
+
+class Report(NamedTuple):
+    """A message of a rank."""
+
+    rank: int
+    message: Message
+
+
+class Coordinator:
+    """Accepts the connections of `size` ranks; `next` returns their reports in the order of arrival.
+
+    identity is the driver's: the last rank of size + 1. Connections without the secret of this attempt are refused with
+    a line in the log. The ranks' texts to one another (`Link.allgather`) go through here. A thread for each rank reads
+    what it sends, so that none waits for another; one more sends all of them heartbeats, whatever the driver's main
+    thread does. max_bytes is the limit of one report's arrays; state has arrays whose shapes those of
+    the same names in a reported state must have.
+    """
+
+    def __init__(
+        self, identity: Identity, options: TransportOptions, max_bytes: int, state: Mapping[str, Array] | None = None
+    ) -> None:
+        self.size = identity.rank
+        self._identity, self._options, self._max_bytes = identity, options, max_bytes
+        self._schemas = report_schemas(state or {})
+        self._reports: queue.SimpleQueue[Report] = queue.SimpleQueue()
+        self._wires: dict[int, tuple[Wire, threading.Lock]] = {}
+        self._lock = threading.Lock()
+        self._closed = threading.Event()
+        self._texts: dict[int, str] = {}
+        self._aborted: tuple[int | None, str] | None = None
+        self._listener = listen(options)
+        self.port: int = self._listener.getsockname()[1]
+        self._threads: list[threading.Thread] = []
+        self._start(self._accept, "accept")
+        self._start(self._beat, "beat")
+
+    def next(self, timeout_s: float) -> Report | None:
+        """The next report, or None where there is none within the time. A rank that leaves or falls silent is GONE."""
+        try:
+            return self._reports.get(timeout=timeout_s)
+        except queue.Empty:
+            return None
+
+    def send(self, rank: int, kind: str, data: Mapping[str, Any] | None = None) -> bool:
+        """Answer a rank; False where it is not connected, or not any more."""
+        if rank not in self._wires:
+            return False
+        wire, lock = self._wires[rank]
+        try:
+            with lock:
+                wire.send(Message(kind, data or {}), self._options.timeout_s)
+        except OSError:
+            return False
+        return True
+
+    def abort(self, culprit: int | None, reason: str) -> None:
+        """Tell all ranks that one of them, or the driver (None), has failed: they need not wait for an answer.
+
+        Ranks that connect later are told too.
+        """
+        with self._lock:
+            self._aborted, present = (culprit, reason), list(self._wires)
+        for rank in present:
+            self._send_abort(rank, culprit, reason)
+
+    def close(self) -> None:
+        """End all connections and threads. May be called more than once."""
+        self._closed.set()
+        with self._lock:
+            with suppress(OSError):  # it is closed already
+                self._listener.shutdown(socket.SHUT_RDWR)  # wakes the thread that accepts
+            wires, threads = list(self._wires.values()), list(self._threads)
+        for wire, _ in wires:
+            wire.shut()
+        for thread in threads:
+            thread.join()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
+        self.close()
+
+    def _start(self, target: Callable[..., None], name: str, *args: Any) -> None:
+        thread = threading.Thread(target=target, args=args, name=f"sparkdl-coordinator-{name}", daemon=True)
+        self._threads.append(thread)
+        thread.start()
+
+    def _accept(self) -> None:
+        """Authenticate connections, and start a thread for each rank; once all are connected, no others can."""
+        handshakes: Handshakes[ConnectionId] = Handshakes(
+            "the coordinator",
+            self._listener,
+            tls_of(self._options),
+            lambda: server_handshake(self._identity, self._admit),
+            self.size,
+        )
+        try:
+            while len(self._wires) < self.size and not self._closed.is_set():
+                for handshake in handshakes.advance(time.monotonic() + IDLE_S):
+                    try:
+                        self._add(handshake)
+                    except (OSError, Refused) as e:
+                        handshakes.refuse(handshake, e)
+        finally:
+            handshakes.close()
+            with self._lock:
+                self._listener.close()
+
+    def _admit(self, connection: ConnectionId) -> None:
+        if connection.peer in self._wires or connection.stream:
+            raise Refused(f"rank {connection.peer} is connected already")
+
+    def _add(self, handshake: Handshake[ConnectionId]) -> None:
+        """From here on the rank can be answered; the first message tells it so, and nothing is sent before that."""
+        rank = handshake.result.peer
+        self._admit(handshake.result)
+        wire, sending = Wire(handshake.stream, f"rank {rank}", self._schemas, self._max_bytes), threading.Lock()
+        with sending:
+            with self._lock:
+                if self._closed.is_set():
+                    raise Refused("the coordinator is closed")
+                self._wires[rank], aborted = (wire, sending), self._aborted
+                self._start(self._serve, f"rank-{rank}", rank, wire, aborted)
+            with suppress(OSError):  # the thread that reads reports it
+                wire.send(Message(ALIVE), HANDSHAKE_S)
+
+    def _serve(self, rank: int, wire: Wire, aborted: tuple[int | None, str] | None) -> None:
+        """Queue what the rank reports until its connection ends, and then that."""
+        if aborted is not None:
+            self._send_abort(rank, *aborted)
+        try:
+            while True:
+                message = wire.receive(self._options.timeout_s)
+                if message.kind == GATHER:
+                    self._gather(rank, message.data["text"])
+                elif message.kind != ALIVE:
+                    self._reports.put(Report(rank, message))
+        except OSError as e:
+            silent = f"no sign of life for {self._options.timeout_s:g} s"
+            reason = silent if isinstance(e, TimeoutError) else str(e)
+            self._reports.put(Report(rank, Message(GONE, {"reason": reason})))
+        finally:
+            wire.close()
+
+    def _send_abort(self, rank: int, culprit: int | None, reason: str) -> None:
+        if rank != culprit:
+            self.send(rank, ABORT, {"culprit": culprit, "reason": reason})
+
+    def _gather(self, rank: int, text: str) -> None:
+        """Once all ranks have sent their texts, send all of them to all ranks."""
+        with self._lock:
+            self._texts[rank] = text
+            if len(self._texts) < self.size:
+                return
+            texts, self._texts = [self._texts[r] for r in range(self.size)], {}
+        for peer in range(self.size):
+            self.send(peer, GATHER, {"texts": texts})
+
+    def _beat(self) -> None:
+        while not self._closed.wait(self._options.timeout_s / DRIVER_HEARTBEATS):
+            for rank in list(self._wires):
+                wire, lock = self._wires[rank]
+                if lock.acquire(blocking=False):  # else another thread is sending something
+                    try:
+                        wire.send(Message(ALIVE), self._options.timeout_s)
+                    except OSError:
+                        pass  # the thread that reads reports it
+                    finally:
+                        lock.release()

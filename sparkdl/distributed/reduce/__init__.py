@@ -1,0 +1,1 @@
+"""Gradient reduction across ranks."""

@@ -1,0 +1,5 @@
+"""The runtime of one rank."""
+
+from sparkdl._compat import forward_attributes
+
+__getattr__ = forward_attributes(__name__)

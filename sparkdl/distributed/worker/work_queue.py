@@ -1,0 +1,178 @@
+"""Steps of workers that do not wait for one another: a queue assigns the minibatches of an epoch to free workers.
+
+With P workers and S steps an epoch is S P local minibatches, however they are spread: a worker that is three times as
+fast makes three times as many. All ranks wait for each other at the end of an epoch, and where a checkpoint is due. A
+worker group counts as one worker.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from abc import abstractmethod
+from collections.abc import Callable
+from contextlib import suppress
+from enum import IntEnum
+from typing import NamedTuple
+
+import numpy as np
+
+from sparkdl.backends.base import Endpoint
+from sparkdl.comm import CommError, Transport
+from sparkdl.comm.transport.subgroup import Subgroup
+from sparkdl.distributed.context import WorkerContext, WorkerSteps
+from sparkdl.distributed.worker.groups import WorkerGroup
+from sparkdl.train import Part, Step, StepSums
+from sparkdl.train.update import learning_rate
+
+__all__ = ["Assignment", "AsyncSteps", "Reply", "Service", "serve_queue"]
+
+TAG = 0
+
+
+class Assignment(IntEnum):
+    """The queue's answer: take a minibatch (an observer: others have), there are none left, or the fit is to stop."""
+
+    TRAIN = 0
+    NONE_LEFT = 1
+    STOP = 2
+
+
+class Reply(NamedTuple):
+    """An assignment, and how many minibatches have been assigned since the launch."""
+
+    assignment: Assignment
+    assigned: int
+
+
+def serve_queue(t: Transport) -> None:
+    """Serve the ranks 0..P-1 of P + 1, whose last is the queue, until all have left.
+
+    A rank asks with (limit, stop request, need): up to how many minibatches may be assigned, the same for all at a
+    time, and whether the driver asks for an end. After that no more are assigned, and all ranks learn of the same
+    number. An observer gives a need: it takes none, and is answered once so many are assigned, or no more will be.
+    """
+    present, assigned, stopping, waiting = list(range(t.rank)), 0, False, dict[int, tuple[int, int]]()
+    request = np.empty(3, np.int64)
+    while present:
+        rank = t.wait_any(present)
+        assert rank is not None
+        t.recv(rank, TAG, request)
+        limit, stop_request, need = request.tolist()
+        if limit < 0:
+            present.remove(rank)
+            continue
+        stopping = stopping or bool(stop_request)
+        waiting[rank] = limit, need
+        for asker, (end, enough) in list(waiting.items()):
+            answer = Assignment.NONE_LEFT if assigned >= end else Assignment.STOP if stopping else Assignment.TRAIN
+            if answer is not Assignment.TRAIN or assigned >= enough:
+                assigned += answer is Assignment.TRAIN and not enough
+                t.isend(asker, TAG, np.array([answer, assigned]))
+                del waiting[asker]
+        present = [
+            *present[present.index(rank) + 1 :],
+            *present[: present.index(rank) + 1],
+        ]  # the one served comes last
+
+
+class Service:
+    """A thread that serves other ranks over a transport of its own until they have left, or communication ends."""
+
+    def __init__(self, serve: Callable[[Transport], None], transport: Transport, name: str) -> None:
+        self._serve, self._transport = serve, transport
+        self._error: BaseException | None = None
+        self._thread = threading.Thread(target=self._run, name=f"sparkdl-{name}", daemon=True)
+        self._thread.start()
+
+    def check(self) -> None:
+        """Raise what ended the service, if that was a failure of its own."""
+        if self._error is not None and not isinstance(self._error, CommError):
+            raise self._error
+
+    def close(self) -> None:
+        """Wait until the others have left; where communication has failed, that is at once."""
+        self._thread.join()
+
+    def _run(self) -> None:
+        with self._transport:
+            try:
+                self._serve(self._transport)
+            except BaseException as e:
+                self._error = e
+                self._transport.abort(f"{type(e).__name__}: {e}")
+
+
+class AsyncSteps(WorkerSteps):
+    """`update` is one local step; the epoch has come as far as minibatches have been assigned, divided by P.
+
+    A worker goes through the minibatches of its own shard in their order, epoch after epoch, at its own pace. The
+    leader of a worker group asks the queue, and broadcasts the answer.
+    """
+
+    def __init__(self, context: WorkerContext, group: WorkerGroup | None = None) -> None:
+        super().__init__(context)
+        self.group = group = group or WorkerGroup(context.comm, context.new_group)
+        rank, size = context.comm.rank, context.comm.size
+        endpoints = [Endpoint(rank, size + 1, (size,) if group.is_client else ())]
+        endpoints += [Endpoint(size, size + 1, ())] if rank == 0 else []
+        comm, *own = context.new_group("queue", endpoints)
+        ranks = (*group.clients, size)
+        self._queue = Subgroup(comm, ranks) if group.is_client else comm
+        self._service = Service(serve_queue, Subgroup(own[0], ranks), "queue") if own else None
+        self._base = self._made = context.run.step
+
+    @abstractmethod
+    def update(self, epoch: int, index: int) -> tuple[Part, StepSums]:
+        """Train on this worker's rows of minibatch `index` of `epoch`; run.step may change as it likes."""
+
+    def idle(self) -> StepSums:
+        """The figures of a step in which this rank has trained on nothing."""
+        return StepSums(0.0, 0.0, 0, learning_rate(self.context.task, self.context.run), 0.0)
+
+    def step(self, epoch: int, index: int) -> Step:
+        context, run = self.context, self.context.run
+        boundary, at = self._boundary(index), run.step
+        started = time.perf_counter()
+        assignment, assigned = self._ask(boundary)
+        context.spent_s["exposed"] += time.perf_counter() - started
+        reached = self._base + assigned // self.group.count
+        if assignment is Assignment.TRAIN and self.group.trains:
+            part, sums = self.update(*divmod(self._made, context.task.steps_per_epoch))
+            self._made += 1
+            reached = min(reached, boundary - 1)
+        else:
+            part, sums = Part(np.empty(0), np.zeros_like(run.epoch_metrics)), self.idle()
+            if assignment is Assignment.STOP:
+                run.stop(context.stop_request or "the driver asked for it")
+        run.step = reached
+        made = reached - at
+        rows = sum(context.task.rows_of(index + i) for i in range(made))
+        return Step(sums._replace(rows=rows), part.metrics, part.profile, made)
+
+    def close(self, error: BaseException | None = None) -> None:
+        if error is not None:
+            self._queue.abort(f"{type(error).__name__}: {error}")
+        self.group.close(error)
+        with suppress(CommError), self._queue:  # if that has failed before, it has been reported
+            if self.group.is_client:
+                self._queue.isend(self._queue.size - 1, TAG, np.array([-1, 0, 0])).wait()
+        if self._service is not None:
+            self._service.close()
+
+    def _ask(self, boundary: int) -> Reply:
+        group, answer = self.group, np.empty(2, np.int64)
+        if group.is_client:
+            queue, limit = self._queue.size - 1, (boundary - self._base) * group.count
+            need = 0 if group.trains else (self.context.run.step - self._base + 1) * group.count
+            self._queue.isend(queue, TAG, np.array([limit, self.context.stop_request is not None, need])).wait()
+            self._queue.recv(queue, TAG, answer)
+        group.broadcast(answer)
+        assignment, assigned = answer.tolist()
+        return Reply(Assignment(assignment), assigned)
+
+    def _boundary(self, index: int) -> int:
+        """The step at which all ranks next wait for each other: the end of the epoch, or a checkpoint before it."""
+        step, every = self.context.run.step, self.context.every_steps
+        end = step - index + self.context.task.steps_per_epoch
+        return end if every is None else min(end, (step // every + 1) * every)

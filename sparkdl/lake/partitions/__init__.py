@@ -1,0 +1,1 @@
+"""Partition manifests and training windows."""

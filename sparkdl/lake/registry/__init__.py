@@ -1,0 +1,5 @@
+"""The model registry and its run records."""
+
+from sparkdl._compat import forward_attributes
+
+__getattr__ = forward_attributes(__name__)

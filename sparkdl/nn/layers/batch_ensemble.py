@@ -1,0 +1,131 @@
+"""Several members of an ensemble in one net: they share all weights but a few, and their predictions are averaged.
+
+Wen et al. 2020 (BatchEnsemble, arXiv:2002.06715), Gorishniy et al. 2025 (TabM, arXiv:2410.24210).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from sparkdl.nn.cost import Cost, sums_of_products
+from sparkdl.nn.gradients import add, place
+from sparkdl.nn.initializers import MemberUniform, Signs, Zeros
+from sparkdl.nn.layer import Array, Ctx, Grads, Initializer, Layer, Params, ParamSpec, Shape, priced
+from sparkdl.nn.layers._window import positive
+from sparkdl.nn.losses.basic import Loss, row_weights
+from sparkdl.nn.losses.class_weights import Label
+
+__all__ = ["MemberDense", "MemberMean", "Members"]
+
+
+@dataclass(frozen=True)
+class Members(Layer):
+    """y[n, k] = x[n] * r[k]: x (N, D) -> y (N, count, D), a view of the sample for each member; r (count, D)."""
+
+    count: int
+    init: Initializer = Signs()
+
+    def __post_init__(self) -> None:
+        positive("Members", "count", self.count)
+
+    def out_shape(self, in_shape: Shape) -> Shape:
+        if len(in_shape) != 1:
+            raise ValueError(f"Members takes samples of shape (D,); got {tuple(in_shape)}. Flatten first?")
+        return (self.count, *in_shape)
+
+    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+        return {"r": ParamSpec(self.out_shape(in_shape), self.init)}
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
+        return x[:, None] * p["r"], x
+
+    def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
+        add(place(g, "r"), np.einsum("nd,nkd->kd", cache, dy))
+        return np.einsum("nkd,kd->nd", dy, p["r"]) if ctx.dx else dy
+
+    def cost(self, in_shape: Shape) -> Cost:
+        return priced(self, in_shape, Cost(work=math.prod(self.out_shape(in_shape)), depth=1))
+
+
+@dataclass(frozen=True)
+class MemberDense(Layer):
+    """y[n, k] = x[n, k] W[k] + b[k]: x (N, K, D) -> y (N, K, units), weights of their own for each member.
+
+    W (K, D, units), b (K, units).
+    """
+
+    units: int
+    init: Initializer = MemberUniform()
+
+    def __post_init__(self) -> None:
+        positive("MemberDense", "units", self.units)
+
+    def out_shape(self, in_shape: Shape) -> Shape:
+        if len(in_shape) != 2:
+            raise ValueError(f"MemberDense takes samples of shape (K, D), as Members gives; got {tuple(in_shape)}.")
+        return (in_shape[0], self.units)
+
+    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+        members, units = self.out_shape(in_shape)
+        return {"W": ParamSpec((members, in_shape[1], units), self.init), "b": ParamSpec((members, units), Zeros())}
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
+        return np.matmul(x.transpose(1, 0, 2), p["W"]).transpose(1, 0, 2) + p["b"], x
+
+    def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
+        x, d = cache.transpose(1, 2, 0), dy.transpose(1, 0, 2)
+        add(place(g, "W"), np.matmul(x, d))
+        add(place(g, "b"), dy.sum(axis=0))
+        return np.matmul(d, p["W"].transpose(0, 2, 1)).transpose(1, 0, 2) if ctx.dx else dy
+
+    def cost(self, in_shape: Shape) -> Cost:
+        return priced(self, in_shape, sums_of_products(math.prod(self.out_shape(in_shape)), in_shape[1], True))
+
+
+@dataclass(frozen=True)
+class MemberMean(Loss):
+    """The mean of a loss over the members z (N, K, ...) of an ensemble; predictions are the means of theirs.
+
+    loss_n = 1/K sum_k loss(z[n, k], y_n)
+    """
+
+    target = "classes"  # here, as what follows, that of the inner loss
+
+    loss: Loss
+
+    def __post_init__(self) -> None:
+        for name in ("target", "from_logits", "comparable", "of_errors", "unit"):
+            object.__setattr__(self, name, getattr(self.loss, name))
+
+    def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
+        self.check(z.shape[1:], target_shape=y.shape[1:])
+        rows, members = z.shape[:2]
+        if len(y) != rows:
+            raise ValueError(f"MemberMean takes a target for each of the {rows} rows; got {len(y)}.")
+        weights = np.repeat(row_weights(w, rows), members)
+        loss, weight, dz = self.loss(z.reshape(rows * members, *z.shape[2:]), np.repeat(y, members, axis=0), weights)
+        dz /= members
+        return loss / members, weight / members, dz.reshape(z.shape)
+
+    def link(self, z: Array) -> Array:
+        rows, members = z.shape[:2]
+        predictions = self.loss.link(z.reshape(rows * members, *z.shape[2:]))
+        return np.asarray(predictions.reshape(rows, members, *predictions.shape[1:]).mean(axis=1))
+
+    def predicted(self, out_shape: Shape) -> Shape:
+        return self.loss.predicted(out_shape[1:])
+
+    def for_classes(self, classes: Sequence[Label], counts: Sequence[int] | None = None) -> Loss:
+        return replace(self, loss=self.loss.for_classes(classes, counts))
+
+    def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
+        if len(out_shape) < 2:
+            raise ValueError(f"MemberMean takes outputs (K, ...) of K members; the net gives {tuple(out_shape)}.")
+        try:
+            self.loss.check(out_shape[1:], classes, target_shape)
+        except ValueError as e:
+            raise ValueError(f"MemberMean, of each member: {e}") from e

@@ -1,0 +1,222 @@
+"""Convolution and pooling over volumes, such as scans and short films: x (N, D, H, W, C), channels last."""
+
+from __future__ import annotations
+
+import math
+from abc import abstractmethod
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from sparkdl.nn.cost import Cost, sums_of_products
+from sparkdl.nn.gradients import add, place, wanted
+from sparkdl.nn.initializers import HeNormal, Zeros
+from sparkdl.nn.layer import Array, Ctx, Grads, Initializer, Layer, Params, ParamSpec, Shape, priced
+from sparkdl.nn.layers._window import image_window, positive
+from sparkdl.nn.layers.pooling import AvgPool2D, MaxPool2D
+from sparkdl.ops.norm import channel_sum
+from sparkdl.ops.volume import conv3d, conv3d_grad_data, conv3d_grad_weights
+from sparkdl.ops.window import Padding, Pair, Window
+
+__all__ = ["AvgPool3D", "Conv3D", "MaxPool3D"]
+
+Triple = tuple[int, int, int]
+TripleLike = int | Triple
+_Options = tuple[Pair, Pair, Padding, bool]  # size, stride, padding and ceil_mode of pooling over images
+VolumePadding = str | int | Triple | tuple[Pair, Pair, Pair]
+
+
+class _Windows(NamedTuple):
+    """The window over a volume: over its slices, as an image (D, 1), and within a slice (H, W)."""
+
+    depth: Window
+    image: Window
+
+    def out_size(self, layer: str, in_shape: Shape) -> Triple:
+        """(OD, OH, OW): ValueError where not one window fits."""
+        size = (self.depth.out_size((in_shape[0], 1))[0], *self.image.out_size((in_shape[1], in_shape[2])))
+        if min(size) < 1:
+            extent = (self.depth.extent[0], *self.image.extent)
+            raise ValueError(
+                f"{layer}: a window of {extent} (depth, height, width) does not fit samples of shape {in_shape}. "
+                f"Use a smaller kernel or dilation, or more padding?"
+            )
+        return size
+
+
+@dataclass(frozen=True)
+class Conv3D(Layer):
+    """x (N, D, H, W, C) -> y (N, OD, OH, OW, filters); W (kd, kh, kw, C/groups, filters), b (filters,) if `bias`.
+
+        y[n, d, h, w] = b + sum_ijk x[n, d*sd - front + i*dd, h*sh - top + j*dh, w*sw - left + k*dw] W[i, j, k]
+
+    `kernel`, `stride` and `dilation` are an integer or (depth, height, width), `padding` is "same", "valid", a number,
+    three, or three pairs; options mean what they do in `Conv2D`. It costs what a convolution of OD images with kd C
+    channels does, and copies of their size (see `sparkdl.ops.volume`).
+    """
+
+    filters: int
+    kernel: TripleLike
+    stride: TripleLike = 1
+    padding: VolumePadding = "same"
+    dilation: TripleLike = 1
+    groups: int = 1
+    bias: bool = True
+    init: Initializer = HeNormal()
+
+    def __post_init__(self) -> None:
+        positive("Conv3D", "filters", self.filters)
+        positive("Conv3D", "groups", self.groups)
+        if self.filters % self.groups:
+            raise ValueError(
+                f"Conv3D(filters={self.filters}, groups={self.groups}): filters must be a multiple of groups."
+            )
+        self._windows((1, 1, 1, self.groups))
+
+    def out_shape(self, in_shape: Shape) -> Shape:
+        return (*self._windows(in_shape).out_size("Conv3D", in_shape), self.filters)
+
+    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+        depth, image = self._windows(in_shape)
+        kernel = (depth.kernel[0], *image.kernel, in_shape[3] // self.groups, self.filters)
+        return {"W": ParamSpec(kernel, self.init)} | ({"b": ParamSpec((self.filters,), Zeros())} if self.bias else {})
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
+        W = p["W"]
+        if x.ndim != 5 or x.shape[4] != W.shape[3] * self.groups:
+            raise ValueError(
+                f"Conv3D(filters={self.filters}, groups={self.groups}) expects x of shape (N, D, H, W, "
+                f"{W.shape[3] * self.groups}), as its weights {W.shape} say; got {x.shape}. Channels go last."
+            )
+        self.out_shape(x.shape[1:])
+        x = np.ascontiguousarray(x, W.dtype)
+        return conv3d(x, W, *self._windows(x.shape[1:]), self.groups, p["b"] if self.bias else None), x
+
+    def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
+        x, dy, windows = cache, np.ascontiguousarray(dy), self._windows(cache.shape[1:])
+        if wanted(g, "W"):
+            add(place(g, "W"), conv3d_grad_weights(x, dy, *windows, self.groups))
+        if self.bias:
+            add(place(g, "b"), channel_sum(dy))
+        return conv3d_grad_data(dy, p["W"], x.shape[1:], *windows, self.groups) if ctx.dx else dy
+
+    def cost(self, in_shape: Shape) -> Cost:
+        taps = math.prod(self.specs(in_shape)["W"].shape[:-1])
+        return priced(self, in_shape, sums_of_products(math.prod(self.out_shape(in_shape)), taps, self.bias))
+
+    def _windows(self, in_shape: Shape) -> _Windows:
+        _check_volume("Conv3D", in_shape)
+        if in_shape[3] % self.groups:
+            raise ValueError(
+                f"Conv3D(groups={self.groups}): the channels must be a multiple of groups; samples are {in_shape}."
+            )
+        options = {"kernel": self.kernel, "stride": self.stride, "dilation": self.dilation}
+        k, s, d = (_triple("Conv3D", name, value) for name, value in options.items())
+        along, within = _paddings("Conv3D", self.padding)
+        depth = image_window("Conv3D", (in_shape[0], 1, 1), (k[0], 1), (s[0], 1), along, (d[0], 1))
+        return _Windows(depth, image_window("Conv3D", in_shape[1:], k[1:], s[1:], within, d[1:]))
+
+
+@dataclass(frozen=True)
+class _Pool3D(Layer):
+    """Pooling over volumes, first within the slices, then over them: kd + kh kw elements a window, not kd kh kw."""
+
+    size: TripleLike = 2
+    stride: TripleLike | None = None
+    padding: VolumePadding = "valid"
+    ceil_mode: bool = False
+
+    def __post_init__(self) -> None:
+        try:
+            _ = self._stages
+        except ValueError as e:
+            raise ValueError(str(e).replace("Pool2D", "Pool3D")) from None
+
+    @property
+    @abstractmethod
+    def _stages(self) -> tuple[Layer, Layer]:
+        """What pools the slices (H, W, C), and then the columns (D, OH OW, C)."""
+
+    def out_shape(self, in_shape: Shape) -> Shape:
+        _check_volume(type(self).__name__, in_shape)
+        (d, *image), (within, along) = in_shape, self._stages
+        oh, ow, c = within.out_shape(tuple(image))
+        return along.out_shape((d, oh * ow, c))[0], oh, ow, c
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Shape, Any, Any]]:
+        shape, (within, along) = self.out_shape(x.shape[1:]), self._stages
+        n, d, *image = x.shape
+        slices, first = within.forward({}, x.reshape(n * d, *image), ctx)
+        y, second = along.forward({}, slices.reshape(n, d, shape[1] * shape[2], shape[3]), ctx)
+        return y.reshape(n, *shape), (x.shape, first, second)
+
+    def backward(self, p: Params, cache: tuple[Shape, Any, Any], dy: Array, g: Grads, ctx: Ctx) -> Array:
+        shape, first, second = cache
+        (n, od, oh, ow, c), (within, along) = dy.shape, self._stages
+        slices = along.backward({}, second, dy.reshape(n, od, oh * ow, c), g, ctx)
+        return within.backward({}, first, slices.reshape(n * shape[1], oh, ow, c), g, ctx).reshape(shape)
+
+    def cost(self, in_shape: Shape) -> Cost:
+        (within, along), (_, oh, ow, c) = self._stages, self.out_shape(in_shape)
+        both = within.cost(in_shape[1:]).times(in_shape[0]).then(along.cost((in_shape[0], oh * ow, c)))
+        return priced(self, in_shape, replace(both, moved=0))
+
+    def _options(self) -> tuple[_Options, _Options]:
+        """Those of each stage."""
+        name = type(self).__name__
+        k = _triple(name, "size", self.size)
+        s = _triple(name, "stride", self.size if self.stride is None else self.stride)
+        along, within = _paddings(name, self.padding)
+        return (k[1:], s[1:], within, self.ceil_mode), ((k[0], 1), (s[0], 1), along, self.ceil_mode)
+
+
+@dataclass(frozen=True)
+class MaxPool3D(_Pool3D):
+    """x (N, D, H, W, C) -> y (N, OD, OH, OW, C): the largest value of each window; options as for `MaxPool2D`."""
+
+    dilation: TripleLike = 1
+
+    @property
+    def _stages(self) -> tuple[Layer, Layer]:
+        d, (within, along) = _triple("MaxPool3D", "dilation", self.dilation), self._options()
+        return MaxPool2D(*within, d[1:]), MaxPool2D(*along, (d[0], 1))
+
+
+@dataclass(frozen=True)
+class AvgPool3D(_Pool3D):
+    """x (N, D, H, W, C) -> y (N, OD, OH, OW, C): the mean of each window; options as for `AvgPool2D`."""
+
+    count_include_pad: bool = False
+
+    @property
+    def _stages(self) -> tuple[Layer, Layer]:
+        within, along = self._options()
+        return AvgPool2D(*within, self.count_include_pad), AvgPool2D(*along, self.count_include_pad)
+
+
+def _check_volume(layer: str, in_shape: Shape) -> None:
+    if len(in_shape) != 4:
+        raise ValueError(f"{layer} expects samples of shape (D, H, W, C); got {tuple(in_shape)}. Reshape first?")
+
+
+def _triple(layer: str, name: str, value: Any) -> Triple:
+    """An integer or three of them as (depth, height, width)."""
+    values = tuple(value) if isinstance(value, tuple | list) else (value,) * 3
+    if len(values) != 3 or not all(isinstance(n, int | np.integer) and n > 0 for n in values):
+        raise ValueError(f"{layer}: {name} must be an integer >= 1 or three of them; got {value!r}.")
+    return values
+
+
+def _paddings(layer: str, padding: Any) -> tuple[Padding, Padding]:
+    """Padding of volumes as that of the images (D, 1) and (H, W)."""
+    if isinstance(padding, str):
+        return padding, padding
+    sides = tuple(padding) if isinstance(padding, tuple | list) else (padding,) * 3
+    pairs: tuple[Any, ...] = tuple(side if isinstance(side, tuple | list) else (side, side) for side in sides)
+    if len(pairs) != 3:
+        raise ValueError(
+            f'{layer}: padding must be "same", "valid", p, three numbers or three pairs, (depth, height, width); got '
+            f"{padding!r}."
+        )
+    return (pairs[0], (0, 0)), (pairs[1], pairs[2])

@@ -1,0 +1,260 @@
+"""Layers that only rearrange.
+
+Parts of samples along one axis, and margins around them. Axes of a sample are numbered from 0, as in `Permute`.
+
+Sums, means and extremes along axes of the samples.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from sparkdl.nn.cost import Cost, tree
+from sparkdl.nn.layer import Array, Ctx, Grads, Layer, Params, Shape, priced
+from sparkdl.nn.layers._window import check_choice
+
+__all__ = ["Flatten", "Pad", "Permute", "Reduce", "Reshape", "Slice", "Take"]
+
+
+@dataclass(frozen=True)
+class Flatten(Layer):
+    """x (N, ...) -> y (N, D): one row a sample, the last axis running fastest."""
+
+    def out_shape(self, in_shape: Shape) -> Shape:
+        return (math.prod(in_shape),)
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Shape]:
+        # The width is named, not -1: that cannot be inferred for a batch of no rows.
+        return x.reshape(len(x), math.prod(x.shape[1:])), x.shape
+
+    def backward(self, p: Params, cache: Shape, dy: Array, g: Grads, ctx: Ctx) -> Array:
+        return dy.reshape(cache)
+
+    def cost(self, in_shape: Shape) -> Cost:
+        return Cost()  # a view
+
+
+@dataclass(frozen=True)
+class Reshape(Layer):
+    """x (N, ...) -> y (N, *shape), the last axis running fastest; one entry of `shape` may be -1: what is left."""
+
+    shape: Sequence[int]
+
+    def __post_init__(self) -> None:
+        shape = self.shape if isinstance(self.shape, Sequence) else (self.shape,)
+        if not all(isinstance(n, int | np.integer) for n in shape) or min(shape, default=1) < -1 or 0 in shape:
+            raise ValueError(f"Reshape(shape={self.shape!r}): sizes are integers of at least 1, or -1 for one of them.")
+        if list(shape).count(-1) > 1:
+            raise ValueError(f"Reshape(shape={self.shape!r}): only one size can be inferred.")
+        object.__setattr__(self, "shape", tuple(int(n) for n in shape))
+
+    def out_shape(self, in_shape: Shape) -> Shape:
+        size, known = math.prod(in_shape), math.prod(n for n in self.shape if n != -1)
+        if size % known if -1 in self.shape else size != known:
+            raise ValueError(f"Reshape({self.shape}) does not fit the {size} entries of samples {tuple(in_shape)}.")
+        return tuple(size // known if n == -1 else n for n in self.shape)
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Shape]:
+        return x.reshape(len(x), *self.out_shape(x.shape[1:])), x.shape
+
+    def backward(self, p: Params, cache: Shape, dy: Array, g: Grads, ctx: Ctx) -> Array:
+        return dy.reshape(cache)
+
+    def cost(self, in_shape: Shape) -> Cost:
+        return Cost()  # a view
+
+
+@dataclass(frozen=True)
+class Permute(Layer):
+    """x (N, ...) -> y with the axes of its samples in another order: axis i of y is axis `order[i]` of x.
+
+    The axes of a sample are numbered from 0; the batch stays in front. Permute((1, 0)) turns (N, T, C) to (N, C, T).
+    """
+
+    order: Sequence[int]
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.order, Sequence) or sorted(self.order) != list(range(len(self.order))):
+            raise ValueError(f"Permute(order={self.order!r}): must name each axis of a sample once, counted from 0.")
+        object.__setattr__(self, "order", tuple(int(i) for i in self.order))
+
+    def out_shape(self, in_shape: Shape) -> Shape:
+        if len(in_shape) != len(self.order):
+            raise ValueError(f"Permute({self.order}) expects {len(self.order)} axes; samples are {tuple(in_shape)}.")
+        return tuple(in_shape[i] for i in self.order)
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, None]:
+        self.out_shape(x.shape[1:])
+        return x.transpose(0, *(i + 1 for i in self.order)), None
+
+    def backward(self, p: Params, cache: None, dy: Array, g: Grads, ctx: Ctx) -> Array:
+        back = sorted(range(len(self.order)), key=self.order.__getitem__)
+        return dy.transpose(0, *(i + 1 for i in back))
+
+    def cost(self, in_shape: Shape) -> Cost:
+        return Cost()  # a view
+
+
+@dataclass(frozen=True)
+class Slice(Layer):
+    """x (N, ...) -> y, the entries start, start + step, ... before `stop` of one axis, counted as Python counts."""
+
+    axis: int
+    start: int | None = None
+    stop: int | None = None
+    step: int = 1
+
+    def __post_init__(self) -> None:
+        if self.step == 0:
+            raise ValueError(f"{self}: the step must not be 0.")
+
+    def out_shape(self, in_shape: Shape) -> Shape:
+        n = len(range(_length(self, self.axis, in_shape))[self._range])
+        if n == 0:
+            raise ValueError(f"{self} leaves nothing of samples of shape {tuple(in_shape)}.")
+        return _with(in_shape, self.axis, n)
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Shape]:
+        self.out_shape(x.shape[1:])
+        return x[_at(self.axis, self._range)], x.shape
+
+    def backward(self, p: Params, cache: Shape, dy: Array, g: Params, ctx: Ctx) -> Array:
+        dx = np.zeros(cache, dy.dtype)
+        dx[_at(self.axis, self._range)] = dy
+        return dx
+
+    def cost(self, in_shape: Shape) -> Cost:
+        return Cost()  # a view
+
+    @property
+    def _range(self) -> slice:
+        return slice(self.start, self.stop, self.step)
+
+
+@dataclass(frozen=True)
+class Take(Layer):
+    """x (N, ...) -> y, whose i-th entry along one axis is the `indices[i]`-th of x; an index may occur repeatedly."""
+
+    axis: int
+    indices: Sequence[int]
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "indices", tuple(int(i) for i in self.indices))
+        if not self.indices or min(self.indices) < 0:
+            raise ValueError(f"{self}: needs indices, counted from 0.")
+
+    def out_shape(self, in_shape: Shape) -> Shape:
+        n = _length(self, self.axis, in_shape)
+        if max(self.indices) >= n:
+            raise ValueError(f"{self}: axis {self.axis} of samples {tuple(in_shape)} has {n} entries.")
+        return _with(in_shape, self.axis, len(self.indices))
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Shape]:
+        self.out_shape(x.shape[1:])
+        return x.take(self.indices, axis=self.axis + 1), x.shape
+
+    def backward(self, p: Params, cache: Shape, dy: Array, g: Params, ctx: Ctx) -> Array:
+        dx = np.zeros(cache, dy.dtype)
+        np.add.at(np.moveaxis(dx, self.axis + 1, 0), list(self.indices), np.moveaxis(dy, self.axis + 1, 0))
+        return dx
+
+    def cost(self, in_shape: Shape) -> Cost:
+        return priced(self, in_shape, Cost())
+
+
+@dataclass(frozen=True)
+class Pad(Layer):
+    """x (N, ...) -> y with `before` and `after` more entries along one axis, all of them `value`."""
+
+    axis: int
+    before: int = 0
+    after: int = 0
+    value: float = 0.0
+
+    def __post_init__(self) -> None:
+        if min(self.before, self.after) < 0:
+            raise ValueError(f"{self}: the numbers of new entries must be at least 0.")
+
+    def out_shape(self, in_shape: Shape) -> Shape:
+        return _with(in_shape, self.axis, self.before + _length(self, self.axis, in_shape) + self.after)
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, int]:
+        self.out_shape(x.shape[1:])
+        sides = [(self.before, self.after) if i == self.axis + 1 else (0, 0) for i in range(x.ndim)]
+        return np.pad(x, sides, constant_values=self.value), x.shape[self.axis + 1]
+
+    def backward(self, p: Params, cache: int, dy: Array, g: Params, ctx: Ctx) -> Array:
+        dx: Array = dy[_at(self.axis, slice(self.before, self.before + cache))]
+        return dx
+
+    def cost(self, in_shape: Shape) -> Cost:
+        return priced(self, in_shape, Cost())
+
+
+def _length(layer: Layer, axis: int, in_shape: Shape) -> int:
+    if not 0 <= axis < len(in_shape):
+        raise ValueError(f"{layer}: samples of shape {tuple(in_shape)} have no axis {axis}; axes count from 0.")
+    return in_shape[axis]
+
+
+def _with(in_shape: Shape, axis: int, n: int) -> Shape:
+    return (*in_shape[:axis], n, *in_shape[axis + 1 :])
+
+
+def _at(axis: int, which: slice) -> tuple[slice, ...]:
+    """The index of x (N, ...) that applies `which` to one axis of the samples."""
+    return (slice(None),) * (axis + 1) + (which,)
+
+
+@dataclass(frozen=True)
+class Reduce(Layer):
+    """x (N, ...) -> y without the `axes`: the "mean", "sum", "max" or "min" along them, `how` says which.
+
+    Axes of a sample are numbered from 0. The gradient of an extreme is shared equally by all entries that equal it.
+    """
+
+    how: str
+    axes: Sequence[int]
+
+    def __post_init__(self) -> None:
+        check_choice("Reduce", "how", self.how, ("mean", "sum", "max", "min"))
+        axes = self.axes if isinstance(self.axes, Sequence) else (self.axes,)
+        object.__setattr__(self, "axes", tuple(sorted(int(axis) for axis in axes)))
+        if not self.axes or self.axes[0] < 0 or len(set(self.axes)) < len(self.axes):
+            raise ValueError(f"{self}: the axes must be named once each, counted from 0.")
+
+    def out_shape(self, in_shape: Shape) -> Shape:
+        if self.axes[-1] >= len(in_shape):
+            raise ValueError(f"{self}: samples of shape {tuple(in_shape)} have no axis {self.axes[-1]}.")
+        return tuple(n for i, n in enumerate(in_shape) if i not in self.axes)
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
+        self.out_shape(x.shape[1:])
+        if self.how in ("max", "min"):
+            return getattr(x, self.how)(axis=self._ours), x
+        return getattr(x, self.how)(axis=self._ours), np.broadcast_to(np.zeros((), x.dtype), x.shape)  # the shape
+
+    def backward(self, p: Params, cache: Array, dy: Array, g: Params, ctx: Ctx) -> Array:
+        wide = np.expand_dims(dy, self._ours)
+        if self.how in ("max", "min"):
+            chosen = cache == getattr(cache, self.how)(axis=self._ours, keepdims=True)
+            dx: Array = chosen * (wide / chosen.sum(axis=self._ours, keepdims=True).astype(dy.dtype))
+            return dx
+        if self.how == "mean":
+            wide = wide / math.prod(cache.shape[axis] for axis in self._ours)
+        return np.broadcast_to(wide, cache.shape)
+
+    def cost(self, in_shape: Shape) -> Cost:
+        terms = math.prod(in_shape[axis] for axis in self.axes)
+        mean = self.how == "mean"
+        work = (terms - 1 + mean) * math.prod(self.out_shape(in_shape))
+        return priced(self, in_shape, Cost(work=work, depth=tree(terms) + mean))
+
+    @property
+    def _ours(self) -> tuple[int, ...]:
+        """The axes of x (N, ...)."""
+        return tuple(axis + 1 for axis in self.axes)

@@ -1,0 +1,175 @@
+"""From samples made of named parts to one vector: the first layer of networks for tables."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import NamedTuple
+
+import numpy as np
+
+from sparkdl.inputs import Input, Inputs
+from sparkdl.nn.cost import Cost
+from sparkdl.nn.gradients import add, place
+from sparkdl.nn.initializers import RandomNormal
+from sparkdl.nn.layer import Array, Ctx, Layer, Params, ParamSpec, Shape, priced
+from sparkdl.nn.layers._window import positive
+from sparkdl.ops.embedding import embed, embed_grad
+from sparkdl.ops.piecewise import piecewise, piecewise_grad
+
+__all__ = ["NUMBERS", "TableEmbedding", "part_key"]
+
+NUMBERS = "numbers"  # where the parameters lie that all numbers among bins share
+
+
+@dataclass(frozen=True)
+class _Rows:
+    """Normal draws, but zeros for missing and unseen values (indices 0 and 1), which training may never see."""
+
+    def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
+        return self.rows(rng, 0, shape)
+
+    def rows(self, rng: np.random.Generator, start: int, shape: Shape) -> Array:
+        """Those from `start` on."""
+        table = 0.3 * rng.standard_normal(shape)
+        table[: max(0, 2 - start)] = 0
+        return table
+
+
+class _Cache(NamedTuple):
+    position: Array  # (N, J)
+    z: Array  # (N, J)
+    indices: dict[str, Array]  # (N, entries)
+
+
+@dataclass(frozen=True)
+class TableEmbedding(Layer):
+    """Turns the named parts of a sample into vectors and joins them: x (N, S) -> y (N, D).
+
+    A category with index i becomes row i of its table E (size, dim). A list of categories becomes the sum of its rows,
+    without those of index 0, which marks the end of a short list. A number among M bins, with position b + f and
+    standardised value z, becomes
+
+        v + sum_{m<b} w_m + f w_b + z l        or, missing, v + w_M
+
+    which is linear within each bin; w (J, M + 1, dim), v and l (J, dim) for all J such numbers together. All other
+    numbers stay as they are. `Input.dim` of a category stands in for `dim`.
+
+    Source: Gorishniy et al. 2022 (arXiv:2203.05556).
+    """
+
+    inputs: Sequence[Input]
+    dim: int = 16
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "inputs", tuple(self.inputs))
+        positive("TableEmbedding", "dim", self.dim)
+        if not self.inputs:
+            raise ValueError("TableEmbedding needs at least one input.")
+
+    def out_shape(self, in_shape: Shape) -> Shape:
+        if tuple(in_shape) != tuple(Inputs(self.inputs)):
+            raise ValueError(
+                f"TableEmbedding takes samples of shape {tuple(Inputs(self.inputs))}, the parts "
+                f"{', '.join(part.name for part in self.inputs)}; got {tuple(in_shape)}."
+            )
+        return (sum(self._width(part) for part in self.inputs),)
+
+    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+        self.out_shape(in_shape)
+        specs = dict[str, ParamSpec]()
+        if numbers := len(self._binned):
+            shape = (numbers, self._bins + 1, self.dim)
+            specs[f"{NUMBERS}/w"] = ParamSpec(shape, RandomNormal(0.3 / self._bins**0.5))
+            specs[f"{NUMBERS}/v"] = ParamSpec((numbers, self.dim), RandomNormal(0.1))
+            specs[f"{NUMBERS}/l"] = ParamSpec((numbers, self.dim), RandomNormal(0.3))
+        for part in self.inputs:
+            if part.size:
+                specs[f"{part_key(part)}/E"] = ParamSpec((part.size, self._width(part)), _Rows())
+        return specs
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _Cache]:
+        dtype = next(iter(_leaves(p)), x).dtype
+        position, z = (x[:, [at.start + i for _, at in self._binned]] for i in (0, 1))
+        z = z.astype(dtype)
+        curves = None
+        if self._binned:
+            own = p[NUMBERS]
+            curves = piecewise(position, z, own["w"], own["v"], own["l"])
+        pieces, indices, number = list[Array](), dict[str, Array](), 0
+        for part, at in self._slices:
+            if part.bins and curves is not None:
+                pieces.append(curves[:, number])
+                number += 1
+            elif part.size:
+                indices[part.name] = index = x[:, at].astype(np.intp)
+                pieces.append(_looked_up(p[part_key(part)]["E"], index))
+            else:
+                pieces.append(x[:, at].astype(dtype))
+        return np.concatenate(pieces, axis=1), _Cache(position, z, indices)
+
+    def backward(self, p: Params, cache: _Cache, dy: Array, g: Params, ctx: Ctx) -> Array:
+        at, curves = 0, list[Array]()
+        for part in self.inputs:
+            piece = dy[:, at : at + self._width(part)]
+            at += self._width(part)
+            if part.bins:
+                curves.append(piece)
+            elif part.size:
+                index = cache.indices[part.name]
+                rows = np.repeat(piece, index.shape[1], axis=0) if index.shape[1] > 1 else np.ascontiguousarray(piece)
+                flat = index.reshape(-1)
+                kept = np.flatnonzero(flat) if index.shape[1] > 1 else slice(None)
+                embed_grad(g[part_key(part)]["E"][...], flat[kept], rows[kept])
+        if curves:
+            grads = piecewise_grad(cache.position, cache.z, np.stack(curves, axis=1), self._bins)
+            for name, grad in zip(("w", "v", "l"), grads, strict=True):
+                add(place(g[NUMBERS], name), grad)
+        return np.zeros((len(dy), Inputs(self.inputs)[0]), dy.dtype) if ctx.dx else dy
+
+    def lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
+        return {f"{part_key(part)}/E": range(at.start, at.stop) for part, at in self._slices if part.size}
+
+    def cost(self, in_shape: Shape) -> Cost:
+        width = self.out_shape(in_shape)[0]
+        return priced(self, in_shape, Cost(work=2 * width, depth=1))
+
+    @cached_property
+    def _slices(self) -> list[tuple[Input, slice]]:
+        return list(Inputs(self.inputs).slices())
+
+    @cached_property
+    def _binned(self) -> list[tuple[Input, slice]]:
+        return [(part, at) for part, at in self._slices if part.bins]
+
+    @property
+    def _bins(self) -> int:
+        return max(part.bins for part, _ in self._binned)
+
+    def _width(self, part: Input) -> int:
+        if part.size:
+            return part.dim or self.dim
+        return self.dim if part.bins else part.width
+
+
+def _looked_up(table: Array, index: Array) -> Array:
+    """Rows by index (N, 1), or the sums of rows by (N, L), without those of index 0."""
+    rows = embed(table, index.reshape(-1)).reshape(*index.shape, table.shape[1])
+    if index.shape[1] == 1:
+        return np.asarray(rows[:, 0])
+    rows[index == 0] = 0
+    return np.asarray(rows.sum(axis=1))
+
+
+def part_key(part: Input) -> str:
+    """The part's name among the parameters, in which a slash has a meaning of its own."""
+    return part.name.replace("/", "%2F")
+
+
+def _leaves(p: Params) -> Iterator[Array]:
+    for value in p.values():
+        if isinstance(value, np.ndarray):
+            yield value
+        else:
+            yield from _leaves(value)

@@ -1,0 +1,1 @@
+"""Model transformations: folding, quantization and transfer learning."""

@@ -1,0 +1,5 @@
+"""Synchronous data parallelism by allreduce."""
+
+from sparkdl._compat import forward_attributes
+
+__getattr__ = forward_attributes(__name__)

@@ -1,0 +1,90 @@
+"""Allreduce among virtual workers: the same bits on any number of ranks."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from itertools import pairwise
+
+import numpy as np
+
+from sparkdl.comm import allgather, allreduce, cuts
+from sparkdl.data import Placement
+from sparkdl.distributed.context import WorkerContext, WorkerSteps
+from sparkdl.nn import Array
+from sparkdl.train import Step, StepVector, apply_update
+from sparkdl.train.deterministic.tree_sum import Subtree, TreeSum, roots
+from sparkdl.train.deterministic.virtual_workers import VirtualWorkers
+
+__all__ = ["VirtualSteps", "roots_of_ranks"]
+
+
+def roots_of_ranks(count: int, size: int) -> list[list[Subtree]]:
+    """For each of `size` ranks the subtrees that it adds up, where they share `count` virtual workers."""
+    placement = Placement.of(size, ranges=count)
+    return [roots(count, placement.ranges_of(rank)) for rank in range(size)]
+
+
+class VirtualSteps(WorkerSteps):
+    """Every rank sends the sums of its virtual workers' subtrees, and all make the same update of their total."""
+
+    def __init__(self, context: WorkerContext) -> None:
+        super().__init__(context)
+        self._virtual = VirtualWorkers(context.worker)
+        self._count = context.task.training.virtual_workers or 1
+        self._roots = roots_of_ranks(self._count, context.comm.size)
+
+    def allreduce(self, vec: Array) -> None:
+        allreduce(self.context.comm, vec, algorithm="tree")
+
+    def step(self, epoch: int, index: int) -> Step:
+        context, started = self.context, time.perf_counter()
+        layout = context.task.model.layout
+        part = self._virtual.sums(context.run.params, epoch, index)
+        assert part.virtual is not None
+        if context.stop_request is not None:
+            vec = next(iter(part.virtual.found.values()))[0]
+            StepVector.over(layout, vec).request_stop(True)
+        computed = time.perf_counter()
+        vec, metrics = self._total(part.virtual)
+        exposed_s = time.perf_counter() - computed
+        sums = StepVector.over(layout, vec)
+        made = apply_update(context.task, context.run, sums)
+        context.record_time(started, part.data_s, exposed_s)
+        context.stop_if_requested(sums.stop_requests)
+        if context.comm.rank:
+            metrics[...] = 0  # `totals` adds up what the ranks have
+        return Step(made, metrics, part.profile)
+
+    def evaluate(self, params: Array) -> Array:
+        part = self._virtual.evaluate(params)
+        assert part.virtual is not None
+        return self._total(part.virtual)[1]
+
+    def _total(self, own: TreeSum) -> list[Array]:
+        """The sums over all ranks, from this rank's subtrees, whose arrays are used up."""
+        if self.context.comm.size == 1:
+            return list(own.total)
+        return [self._sum({subtree: term[i] for subtree, term in own.found.items()}) for i in range(2)]
+
+    def _sum(self, own: Mapping[Subtree, Array]) -> Array:
+        """The sum of arrays (n,) that belong to subtrees. Each rank adds up one slice of all, which the others get."""
+        comm, like = self.context.comm, next(iter(own.values()))
+        bounds = cuts(like.size, comm.size)
+        slices = [slice(*pair) for pair in pairwise(bounds)]
+        others = [peer for peer in range(comm.size) if peer != comm.rank]
+        full = [peer for peer in others if bounds[peer] < bounds[peer + 1]]
+        sends = [comm.isend(peer, 0, own[subtree][slices[peer]]) for peer in full for subtree in sorted(own)]
+        mine, whole = slices[comm.rank], np.empty_like(like)
+        if mine.start < mine.stop:
+            total = TreeSum(self._count, {subtree: (a[mine],) for subtree, a in own.items()})
+            for peer in others:
+                for subtree in self._roots[peer]:
+                    part = np.empty_like(like[mine])
+                    comm.recv(peer, 0, part)
+                    total.add(subtree, (part,))
+            whole[mine] = total.total[0]
+        for send in sends:
+            send.wait()
+        allgather(comm, whole, bounds)
+        return whole

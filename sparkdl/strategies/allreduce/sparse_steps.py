@@ -1,0 +1,139 @@
+"""Allreduce for models with large tables: an update sends and changes the rows that it looks up.
+
+The tables are on every worker, or spread over all of them: the hybrid of Naumov et al. 2019 (DLRM, arXiv:1906.00091),
+in which tables are model-parallel and the rest of the net is data-parallel.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+
+import numpy as np
+
+from sparkdl.comm import allgatherv, recursive_doubling_allreduce
+from sparkdl.distributed.context import WorkerContext, WorkerSteps
+from sparkdl.distributed.reduce.reduction import reducer_for
+from sparkdl.nn import Array, Exchange
+from sparkdl.optim.clip import norm
+from sparkdl.strategies.allreduce.sharded_embeddings import Lookup, TableShards
+from sparkdl.train import Step, StepVector
+from sparkdl.train.sparse.dirty_rows import TableRows
+from sparkdl.train.sparse.working_set import WorkingSet
+
+__all__ = ["ShardedTableSteps", "TableSteps"]
+
+
+class _LookupSteps(WorkerSteps):
+    """What both have in common: sums over all ranks, within passes too where BatchNorm wants these."""
+
+    def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:
+        super().__init__(context)
+        self._reducer = reducer_for(algorithm, context)
+        context.worker.exchange = Exchange(allreduce=self.allreduce if sync_batch_norm else None)
+
+    def allreduce(self, vec: Array) -> None:
+        self._reducer.allreduce(vec)
+
+    def close(self, error: BaseException | None = None) -> None:
+        self.context.worker.exchange = Exchange()
+
+
+class TableSteps(_LookupSteps):
+    """The ranks tell each other which rows they need, and go on with a model that has those alone (`WorkingSet`)."""
+
+    def step(self, epoch: int, index: int) -> Step:
+        context, run, started = self.context, self.context.run, time.perf_counter()
+        own = context.worker.read_ahead(epoch, index)
+        assert own is not None
+        asked = time.perf_counter()
+        working = own.joined(allgatherv(context.comm, own.rows))
+        exposed_s = time.perf_counter() - asked
+        sums = StepVector.empty(working.layout, run.params.dtype)
+        part = context.worker.gradient(working.take(run.params), epoch, index, sums, working)
+        sums.request_stop(context.stop_request is not None)
+        sent = time.perf_counter()
+        self.allreduce(sums.values)
+        exposed_s += time.perf_counter() - sent
+        made = working.update(context.task, run, sums)
+        context.record_time(started, part.data_s, exposed_s)
+        context.stop_if_requested(sums.stop_requests)
+        return Step(made, part.metrics, part.profile, changed=working.rows)
+
+    def changed_rows(self) -> TableRows | None:
+        return self.context.run.changed_rows()
+
+
+class ShardedTableSteps(_LookupSteps):
+    """Each rank holds some rows of the tables, with their slots, and gets those that it needs from the others."""
+
+    def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:
+        super().__init__(algorithm, sync_batch_norm, context)
+        task, comm = context.task, context.comm
+        assert task.tables is not None
+        self._shards = TableShards(task.model, task.tables, comm.size)
+        self._held = self._shards.held(comm.rank)
+
+    def step(self, epoch: int, index: int) -> Step:
+        context, run, started = self.context, self.context.run, time.perf_counter()
+        asked = context.worker.read_ahead(epoch, index)
+        assert asked is not None
+        begun = time.perf_counter()
+        lookup = self._look_up(asked)
+        held = lookup.held.take(run.params)
+        params = lookup.params(held)
+        exposed_s = time.perf_counter() - begun
+        sums = StepVector.empty(asked.layout, params.dtype)
+        part = context.worker.gradient(params, epoch, index, sums, asked)
+        sums.request_stop(context.stop_request is not None)
+        sent = time.perf_counter()
+        total = lookup.sums(sums, self.allreduce)
+        stop_requests = total.stop_requests
+        exposed_s += time.perf_counter() - sent
+        made = lookup.held.update(context.task, run, total, held, self._norm(lookup.held))
+        context.record_time(started, part.data_s, exposed_s)
+        context.stop_if_requested(stop_requests)
+        return Step(made, part.metrics, part.profile)
+
+    def evaluate(self, params: Array) -> Array:
+        """As `WorkerSteps.evaluate`. Ranks that have no rows left still serve theirs, until all are done."""
+        worker, task = self.context.worker, self.context.task
+        assert task.tables is not None
+
+        def outputs(x: Array) -> Array:
+            self._count(1)
+            asked = WorkingSet.of(task.model, self._shards.tables, [x])
+            return worker.threads.outputs(asked.model, self._looked_up(asked), asked.samples(x))
+
+        sums = worker.evaluate(params, outputs).metrics
+        nothing = WorkingSet(task.model, task.tables, np.empty(0, np.int64))
+        while self._count(0):
+            self._looked_up(nothing)
+        self.allreduce(sums)
+        return sums
+
+    def _looked_up(self, asked: WorkingSet) -> Array:
+        lookup = self._look_up(asked)
+        return lookup.params(lookup.held.take(self.context.run.params))
+
+    def _look_up(self, asked: WorkingSet) -> Lookup:
+        return Lookup(self.context.comm, self._shards, self._held, asked)
+
+    def _count(self, own: int) -> int:
+        """Returns how many ranks have rows left to evaluate."""
+        count = np.array([own])
+        recursive_doubling_allreduce(self.context.comm, count)
+        return int(count[0])
+
+    def _norm(self, held: WorkingSet) -> Callable[[Array], float]:
+        """Returns what finds the norm of the whole gradient: rows count where they are held, all else on rank 0."""
+
+        def length(mean: Array) -> float:
+            parts = [held.entries(mean, np.arange(len(held.rows)))]
+            parts += [held.common(mean)] if self.context.comm.rank == 0 else []
+            squares = np.array([math.fsum(norm(part) ** 2 for part in parts)])
+            recursive_doubling_allreduce(self.context.comm, squares)
+            return math.sqrt(squares[0])
+
+        return length

@@ -1,0 +1,5 @@
+"""Reading and writing checkpoints and saved models."""
+
+from sparkdl._compat import forward_attributes
+
+__getattr__ = forward_attributes(__name__)

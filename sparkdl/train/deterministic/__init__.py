@@ -1,0 +1,1 @@
+"""Virtual workers, which make results independent of the worker count."""

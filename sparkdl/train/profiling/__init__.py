@@ -1,0 +1,1 @@
+"""Time and resource usage of a fit."""

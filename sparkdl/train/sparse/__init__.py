@@ -1,0 +1,1 @@
+"""Sparse updates of embedding tables."""

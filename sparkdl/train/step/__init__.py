@@ -1,0 +1,1 @@
+"""Gradient computation for one training step."""

@@ -1,0 +1,127 @@
+"""What tests/system/test_connect.py has a process of its own do: a client of Spark Connect trains, scores and saves.
+
+python connecting.py FOLDER [MASTER]: writes FOLDER/found.json. A Connect server cannot live beside a classic session.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+from pyspark.sql import SparkSession
+
+import sparkdl
+from sparkdl import nn, optim, tuning
+from sparkdl.errors import SparkdlError
+from sparkdl.strategies import AllReduce, TreeAggregate
+from sparkdl.train import Callback
+
+DIGITS = Path(__file__).resolve().parents[2] / "data" / "digits"
+SPEC = sparkdl.DataSpec(features=("pixels",), label="label", scale=1 / 16, valid_fraction=0.1)
+
+
+@dataclass(frozen=True)
+class Double(nn.Layer):
+    """Defined in the main script, whose classes only cloudpickle brings to the workers."""
+
+    def out_shape(self, in_shape: Any) -> Any:
+        return in_shape
+
+    def forward(self, p: Any, x: Any, ctx: Any) -> Any:
+        return 2 * x, None
+
+    def backward(self, p: Any, cache: Any, dy: Any, g: Any, ctx: Any) -> Any:
+        return 2 * dy
+
+
+NET = nn.Sequential((Double(), nn.Dense(32), nn.ReLU(), nn.Dense(10)))
+WIDE = nn.Sequential((nn.Dense(1024), nn.ReLU(), nn.Dense(1024), nn.ReLU(), nn.Dense(10)))  # 4.6 MB: an artifact
+
+
+def train(data: Any, net: Any = NET, epochs: int = 2, **options: Any) -> sparkdl.TrainedModel:
+    """The same fit, wherever the data are."""
+    training = sparkdl.Training(epochs=epochs, batch_size=128, seed=3)
+    return sparkdl.fit(data, net, SPEC, optimizer=optim.Adam(0.01), training=training, **options)
+
+
+def search(data: Any, **options: Any) -> tuning.Search:
+    """The same search, wherever the data are: two trials side by side."""
+    training, space = sparkdl.Training(epochs=1, batch_size=128, seed=3), {"optimizer.lr": [0.001, 0.01]}
+    return tuning.search(data, NET, SPEC, space, sampler=tuning.GridSearch(), training=training, **options)
+
+
+class LosesShards(Callback):
+    """Deletes the files of all shards after the first epoch, and makes workers look at their files again."""
+
+    def __init__(self, spark: SparkSession, scratch: Path) -> None:
+        self.spark, self.scratch = spark, scratch
+
+    def epoch_end(self, run: Any, logs: Any) -> None:
+        if run.epoch == 1:
+            files = [path for path in self.scratch.rglob("shard-*") if path.is_file()]
+            assert len(files) == 4, files  # two shards, written once, with rows to train on and to validate
+            for path in files:
+                path.unlink()
+            self.spark.range(0, 8, 1, 8).mapInArrow(_forget, "id long").toArrow()
+
+
+def _forget(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    from sparkdl.train.step import gradient
+
+    gradient._open.clear()
+    yield from batches
+
+
+class Fails(Callback):
+    """Raises in the middle of a fit."""
+
+    def epoch_end(self, run: Any, logs: Any) -> None:
+        raise RuntimeError("the callback has failed")
+
+
+def message_of(act: Callable[[], Any]) -> str:
+    """What `act` raises, in words."""
+    try:
+        act()
+    except (SparkdlError, RuntimeError) as e:
+        return f"{type(e).__name__}: {e}"
+    return "nothing was raised"
+
+
+def main(folder: Path, master: str = "local[2]") -> None:
+    """Does what a client does, and writes what came of it."""
+    logging.basicConfig(filename=folder / "client.log", level=logging.INFO)
+    spark = SparkSession.builder.remote(master).getOrCreate()
+    train_df, test_df = (spark.read.parquet(str(DIGITS / f"{part}.parquet")) for part in ("train", "test"))
+    found: dict[str, Any] = {}
+    modes = {"allreduce": (AllReduce(), []), "tree_aggregate": (TreeAggregate(), [LosesShards(spark, folder)])}
+    for name, (strategy, callbacks) in modes.items():
+        model = train(train_df, strategy=strategy, workers=2, callbacks=callbacks)
+        np.save(folder / f"{name}.npy", model.params)
+        found[name] = model.history[-1]
+    scored = model.transform(test_df).select("label", "prediction", "probability").toPandas()
+    found["right"] = int((scored["label"] == scored["prediction"]).sum())
+    found["probability"] = [float(p.toArray().sum()) for p in scored["probability"][:5]]
+    found["evaluated"] = model.evaluate(test_df)
+    found["importance"] = len(model.importance(test_df, repeats=1, rows=50).columns)
+    wide = train(train_df, WIDE, epochs=1)  # the mode is chosen by itself
+    found["wide"] = wide.transform(test_df).filter("prediction = label").count()
+    wide.save(str(folder / "model"))
+    found["loaded"] = sparkdl.load(str(folder / "model")).evaluate(test_df)["accuracy"]
+    found["search"] = [record.score for record in search(train_df).records]
+    found["callback"] = message_of(lambda: train(train_df, callbacks=[Fails()]))
+    found["data"] = message_of(lambda: train(train_df.selectExpr("pixels", "null as label")))
+    found["slots"] = message_of(lambda: train(train_df, strategy=AllReduce(), workers=3))
+    (folder / "found.json").write_text(json.dumps(found))
+    spark.stop()
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), *sys.argv[2:])

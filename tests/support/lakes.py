@@ -1,0 +1,83 @@
+"""A small lake in memory, and a configuration of nights over it that train without Spark."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from sparkdl.config import Config
+from sparkdl.lake.partitions.manifest import Manifest, Partition
+from sparkdl.lake.partitions.window import Window
+from sparkdl.lake.registry.store import Registry
+from sparkdl.lake.run.runner import Night, NightRun
+
+ROWS = 60
+TABLES: dict[str, Any] = {
+    "data": {"features": ["x", "z"], "label": "y", "standardize": True},
+    "model": {"layers": [{"kind": "dense", "units": 2}]},
+    "optimizer": {"name": "adam", "lr": 0.05},
+    "training": {"epochs": 2, "batch_size": 20, "workers": 1},
+    "lake": {"path": "lake", "partition": "day", "type": "int"},
+    "window": {"replay": 0.0},
+    "evaluation": {"holdout": 1, "share": 0.0, "metric": "accuracy", "certainty": 0.05},
+    "registry": {"path": "registry", "name": "blobs"},
+}
+
+
+class Rows(NamedTuple):
+    fresh: pa.Table
+    train: pa.Table
+    holdout: pa.Table
+    older: pa.Table | None
+
+
+@dataclass
+class Found:
+    rows: Mapping[str, int]
+    stops: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+    drift: Mapping[str, float] = field(default_factory=dict)
+    statistics: Mapping[str, Any] = field(default_factory=dict)
+
+    def write_report(self, files: Any, folder: str) -> None:
+        files.write_bytes(f"{folder}/index.html", b"<p>fine</p>")
+
+
+class Tables(dict[int, pa.Table]):
+    """A lake of tables in memory, by day."""
+
+    stops: tuple[str, ...] = ()
+
+    def manifest(self, until: str) -> Manifest:
+        days = [day for day in self if day <= int(until)]
+        found = tuple(Partition(str(day), f"{zlib.crc32(str(self[day].to_pydict()).encode())}") for day in days)
+        return Manifest("tables", "int", found, until=until)
+
+    def rows(self, seen: Manifest, window: Window) -> Rows:
+        fresh, train, holdout = (self.of(values) for values in (window.fresh, window.train, window.holdout))
+        return Rows(fresh, train, holdout, None)
+
+    def check(self, rows: Rows, window: Window, before: Mapping[str, Any] | None) -> Found:
+        return Found({value: len(self[int(value)]) for value in window.fresh}, self.stops)
+
+    def of(self, values: tuple[str, ...]) -> pa.Table:
+        return pa.concat_tables(self[int(value)] for value in values)
+
+
+def day(seed: int, turned: bool = False) -> pa.Table:
+    """Points about (1, 1) of class "a", and about (-1, -1) of class "b"; or the other way round."""
+    rng = np.random.default_rng(seed)
+    y = rng.integers(0, 2, ROWS)
+    x, z = rng.normal(1 - 2 * y, 0.7, (2, ROWS))
+    return pa.table({"x": x, "z": z, "y": np.where(y ^ turned, "b", "a")})
+
+
+def run_night(
+    config: Config, registry: Registry, lake: Tables, as_of: int, force: bool = False, anew: bool = False
+) -> Night:
+    return NightRun(config, registry, lake, str(as_of), force, anew).run()
