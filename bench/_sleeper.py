@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl.nn import Array, Ctx, Layer, Params, Shape
+from sparkdl._typing import Array, Shape
+from sparkdl.nn import Ctx, Layer, Params
 from sparkdl.nn.initializers import Zeros
 from sparkdl.nn.layer import ParamSpec
 from sparkdl.simulate import Compute

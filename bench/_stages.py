@@ -10,8 +10,9 @@ from multiprocessing.util import Finalize
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from sparkdl._typing import Array, Shape
 from sparkdl.comm.transport.mesh import Mesh
-from sparkdl.nn import Array, Ctx, Grads, Layer, Params, Shape
+from sparkdl.nn import Ctx, Grads, Layer, Params
 from sparkdl.nn.initializers import Zeros
 from sparkdl.nn.layer import ParamSpec
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import argparse
 import sys
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 
 from sparkdl.cli.command import config_options, parser, run_job, session
 from sparkdl.config import Config, load
@@ -27,7 +27,7 @@ def main(args: argparse.Namespace) -> int:
     if args.first is not None and (args.dry_run or args.anew):
         raise ConfigError("--dry-run and --anew are for one night: name it by --as-of.")
     config = load(args.conf, args.set, args.allow_code)
-    spark, began = session("sparkdl retrain"), datetime.now(UTC).isoformat(timespec="seconds")
+    spark, began = session("sparkdl retrain"), datetime.now(timezone.utc).isoformat(timespec="seconds")
     if args.as_of is not None:
         options = {"dry_run": args.dry_run, "force": args.force, "anew": args.anew}
         try:

@@ -1,44 +1,71 @@
-"""The exceptions that users meet: one class per kind of mistake, each with the exit code of the jobs."""
+"""Exception types. Each type carries the exit code that the command line reports for it."""
 
 from __future__ import annotations
 
 from typing import Any
 
-__all__ = ["ConfigError", "DataError", "Interrupted", "ModelFormatError", "SparkdlError", "TrainingError"]
+__all__ = [
+    "ConfigError",
+    "DataError",
+    "Interrupted",
+    "InvalidTypeError",
+    "InvalidValueError",
+    "MissingDependencyError",
+    "ModelFormatError",
+    "SparkdlError",
+    "TrainingError",
+]
 
 
 class SparkdlError(Exception):
-    """Base of every error that sparkdl raises on purpose; the message states the rule, the values and the remedy."""
+    """Base class of every error that sparkdl raises deliberately."""
 
     exit_code = 1
 
 
 class ConfigError(SparkdlError, ValueError):
-    """A wrong key, type, range or combination in a configuration file or in arguments."""
+    """A configuration has an unknown key, an invalid value or an unsupported combination of options."""
 
     exit_code = 2
 
 
 class DataError(SparkdlError, ValueError):
-    """Data that cannot be trained on or scored: missing columns, wrong types or shapes, nulls, unknown labels."""
+    """The input data is unusable, for example because of a missing column, a wrong type or an unknown label."""
 
     exit_code = 3
 
 
+class InvalidValueError(SparkdlError, ValueError):
+    """An argument has an invalid value or shape."""
+
+
+class InvalidTypeError(SparkdlError, TypeError):
+    """An argument has an unsupported type."""
+
+
+class MissingDependencyError(SparkdlError, ImportError):
+    """A required package is not installed or has an unsupported version."""
+
+
 class ModelFormatError(SparkdlError):
-    """A model directory or checkpoint that is absent, damaged, or written by a newer version."""
+    """A saved model or checkpoint is missing, corrupt or written by a newer release."""
 
     exit_code = 3
 
 
 class TrainingError(SparkdlError):
-    """Training that cannot go on: non-finite gradients, lost shards, a failed worker."""
+    """Training cannot continue, for example because of non-finite gradients or a failed worker."""
 
 
 class Interrupted(KeyboardInterrupt):
-    """Ctrl-C has ended a fit or a search in good order; `result` is what it would have returned, as far as it came."""
+    """A fit or a hyperparameter search was stopped cleanly by Ctrl-C.
 
-    exit_code = 130  # as shells report a process that Ctrl-C ended
+    Args:
+        message: Description of where the run stopped.
+        result: The partial model or search result, also available as the `result` attribute.
+    """
+
+    exit_code = 130  # the shell's convention for SIGINT
 
     def __init__(self, message: str, result: Any = None) -> None:
         super().__init__(message)

@@ -8,6 +8,8 @@ from dataclasses import dataclass, fields
 from numbers import Integral, Real
 from typing import Any
 
+from sparkdl.errors import InvalidValueError
+
 __all__ = [
     "COUNT",
     "FRACTION",
@@ -83,7 +85,7 @@ def check_fields(obj: Any) -> None:
             continue
         if value not in within:
             other = "" if word is None else f', or "{word}"'
-            raise ValueError(f"{type(obj).__name__}({f.name}={value!r}): {f.name} must be {within}{other}.")
+            raise InvalidValueError(f"{type(obj).__name__}({f.name}={value!r}): {f.name} must be {within}{other}.")
         object.__setattr__(obj, f.name, int(value) if within.integer else float(value))
 
 
@@ -96,5 +98,5 @@ def listening_at(setting: bool | int | str) -> tuple[str, int] | None:
         return (LOOPBACK, 0) if setting else None
     host, _, port = str(setting).rpartition(":")
     if not port.isdecimal() or int(port) > MOST_PORT or (isinstance(setting, str) and not host):
-        raise ValueError(f'true, false, a port up to {MOST_PORT}, or "HOST:PORT"; got {setting!r}')
+        raise InvalidValueError(f'true, false, a port up to {MOST_PORT}, or "HOST:PORT"; got {setting!r}')
     return host.strip("[]") or LOOPBACK, int(port)

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 from pyspark.sql import DataFrame
 
+from sparkdl._typing import Array
 from sparkdl.api._filesystem import files_at
 from sparkdl.api.inference.scoring import Outputs, Scorer, transform
 from sparkdl.api.inference.udf import sql_function
@@ -22,9 +23,9 @@ from sparkdl.api.inspection.report import ModelReport, report_of
 from sparkdl.api.sources import arrow_rows
 from sparkdl.data import DataInfo, Preprocess, TableEncoder
 from sparkdl.data.tabular.columns import record_type
-from sparkdl.errors import DataError, ModelFormatError
+from sparkdl.errors import DataError, InvalidValueError, ModelFormatError
 from sparkdl.inputs import Inputs
-from sparkdl.nn import Array, Model, summary
+from sparkdl.nn import Model, summary
 from sparkdl.nn.summary import Text
 from sparkdl.nn.transforms.quantize import quantized
 from sparkdl.train import History, Metric, MetricSet, Profile
@@ -231,7 +232,7 @@ def load(path: str) -> TrainedModel:
     try:
         model.loss.check(model.out_shape, classes, None if classes else info.target_shape)
         if info.shape != model.in_shape:
-            raise ValueError(f"the net takes samples of shape {model.in_shape}, the data have {info.shape}")
+            raise InvalidValueError(f"the net takes samples of shape {model.in_shape}, the data have {info.shape}")
     except ValueError as e:
         raise ModelFormatError(f"The model in {path} does not fit the data that it describes: {e}") from e
     return TrainedModel(model, state.params, info, state.metrics, state.history)
@@ -246,7 +247,7 @@ def described(data: Any, path: str) -> DataInfo:
             and info.preprocess.mean is not None
             and np.broadcast_shapes(info.preprocess.mean.shape, info.shape) != info.shape
         ):
-            raise ValueError(f"means of shape {info.preprocess.mean.shape} for samples of shape {info.shape}")
+            raise InvalidValueError(f"means of shape {info.preprocess.mean.shape} for samples of shape {info.shape}")
         known = info.preprocess
         with np.errstate(all="ignore"):  # one row shows whether the values are such as the preparation computes with
             if isinstance(known, TableEncoder):

@@ -13,6 +13,7 @@ from typing import Generic, NamedTuple, TypeVar
 from sparkdl.backends.base import Endpoint, GroupId, Member, Pace, Peers, Remote, Shards, Slots
 from sparkdl.comm import AllGather, Transport, TransportOptions, in_process_group
 from sparkdl.data import Handle, LocalShards, Placement
+from sparkdl.errors import InvalidValueError
 from sparkdl.storage.files import Files, LocalFiles
 
 __all__ = ["LocalBackend"]
@@ -34,7 +35,7 @@ class LocalBackend:
 
     def __init__(self, threads: int = 1) -> None:
         if threads < 1:
-            raise ValueError(f"LocalBackend takes at least one thread; got {threads}.")
+            raise InvalidValueError(f"LocalBackend takes at least one thread; got {threads}.")
         self.threads = threads
 
     def files(self, path: str) -> Files:

@@ -22,6 +22,7 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.executor import REDUCERS, compiled, execute
 from sparkdl.comm.schedules import (
     CollectiveSchedule,
@@ -34,7 +35,7 @@ from sparkdl.comm.schedules import (
 )
 from sparkdl.comm.topology import Hosts
 from sparkdl.comm.transport.arena import COPIED, REDUCED, SLOTS, TAKEN, Arena, arena_bytes, vectors_bytes
-from sparkdl.comm.transport.base import Array, CommError, Op, Transport
+from sparkdl.comm.transport.base import CommError, Op, Transport
 from sparkdl.comm.transport.memory_sharing import common_memory
 
 __all__ = ["SharedMemoryAllreduce", "arenas", "in_butterfly_order", "is_short", "zeros"]

@@ -16,13 +16,15 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import DTypeLike
 
+from sparkdl._typing import Array
 from sparkdl.comm.arena_allreduce import arenas, in_butterfly_order, is_short, zeros
 from sparkdl.comm.collectives import ALLREDUCE_ALGORITHMS, SEGMENT_BYTES, AllreduceName, Reduction, allreduce, broadcast
 from sparkdl.comm.cost import COSTS, LinkCost, best_segment, hierarchical_cost, shared_cost
 from sparkdl.comm.measure import Candidate, measure_link, time_candidates
 from sparkdl.comm.schedules import HierarchicalSchedule
 from sparkdl.comm.topology import Hosts
-from sparkdl.comm.transport.base import Array, Transport
+from sparkdl.comm.transport.base import Transport
+from sparkdl.errors import InvalidValueError
 
 __all__ = ["AllReducer", "Choice", "MeasuredLinks", "algorithms", "candidates", "tabulate", "timed_candidates"]
 
@@ -182,11 +184,13 @@ class AllReducer:
         self.transport = t
         self.hosts = Hosts.of(t.hosts if hosts is None else hosts)
         if len(self.hosts.groups) != t.size:
-            raise ValueError(f"hosts must name one host for each of {t.size} ranks; got {len(self.hosts.groups)}")
+            raise InvalidValueError(
+                f"hosts must name one host for each of {t.size} ranks; got {len(self.hosts.groups)}"
+            )
         self.schedules = algorithms(self.hosts)
         if algorithm is not None and algorithm not in self.schedules:
             known = ", ".join(self.schedules)
-            raise ValueError(f"no allreduce algorithm is called {algorithm!r} on these hosts; there are {known}")
+            raise InvalidValueError(f"no allreduce algorithm is called {algorithm!r} on these hosts; there are {known}")
         self.links: MeasuredLinks | None = None
         self._free = algorithm is None
         if algorithm is not None or t.size == 1:

@@ -15,6 +15,7 @@ from typing import Literal
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.arena_allreduce import SharedMemoryAllreduce
 from sparkdl.comm.executor import MAX_UNDERWAY, compiled, execute
 from sparkdl.comm.schedules import (
@@ -32,7 +33,8 @@ from sparkdl.comm.schedules import (
     tree_reduce,
 )
 from sparkdl.comm.topology import Hosts
-from sparkdl.comm.transport.base import Array, Pending, Transport
+from sparkdl.comm.transport.base import Pending, Transport
+from sparkdl.errors import InvalidValueError
 
 __all__ = [
     "ALLREDUCE_ALGORITHMS",
@@ -83,10 +85,10 @@ def allreduce(
     """
     _check(vec)
     if op == "mean" and vec.dtype.kind != "f":
-        raise ValueError(f"a mean needs a floating-point vector; got {vec.dtype}. Take the sum and divide it.")
+        raise InvalidValueError(f"a mean needs a floating-point vector; got {vec.dtype}. Take the sum and divide it.")
     if isinstance(algorithm, str):
         if algorithm not in ALLREDUCE_ALGORITHMS:
-            raise ValueError(
+            raise InvalidValueError(
                 f"no allreduce algorithm is called {algorithm!r}; there are {', '.join(ALLREDUCE_ALGORITHMS)}"
             )
         algorithm = ALLREDUCE_ALGORITHMS[algorithm]
@@ -207,7 +209,7 @@ def alltoallv(t: Transport, parts: Sequence[Array], counts: Sequence[int] | None
     for part in parts:
         _check(part, written=False)
     if len(parts) != t.size or (counts is not None and len(counts) != t.size):
-        raise ValueError(f"there must be one part, and one count, for each of {t.size} ranks; got {len(parts)}")
+        raise InvalidValueError(f"there must be one part, and one count, for each of {t.size} ranks; got {len(parts)}")
     if counts is None:
         sizes = alltoallv(t, [np.array([part.size]) for part in parts], [1] * t.size, tag)
         counts = [int(size[0]) for size in sizes]
@@ -241,7 +243,7 @@ def _run(
 
 def _rooted(t: Transport, schedule: CollectiveSchedule, root: int) -> CollectiveSchedule:
     if not 0 <= root < t.size:
-        raise ValueError(f"root must be a rank below {t.size}; got {root}")
+        raise InvalidValueError(f"root must be a rank below {t.size}; got {root}")
     return Rooted(schedule, root) if root else schedule
 
 
@@ -250,16 +252,16 @@ def _bounds(t: Transport, vec: Array, bounds: tuple[int, ...] | None) -> tuple[i
     if bounds is None:
         return cuts(vec.size, t.size)
     if len(bounds) != t.size + 1 or bounds[0] != 0 or bounds[-1] != vec.size or any(a > b for a, b in pairwise(bounds)):
-        raise ValueError(f"bounds must rise from 0 to {vec.size} in {t.size} chunks; got {bounds}")
+        raise InvalidValueError(f"bounds must rise from 0 to {vec.size} in {t.size} chunks; got {bounds}")
     return bounds
 
 
 def _check(vec: Array, written: bool = True) -> None:
     """Raise ValueError before anything is sent: later, the other ranks would wait for this one."""
     if written and not vec.flags.writeable:
-        raise ValueError("a collective works in place; got a read-only array. Pass a copy.")
+        raise InvalidValueError("a collective works in place; got a read-only array. Pass a copy.")
     if vec.ndim != 1 or not vec.flags.c_contiguous or vec.dtype.kind not in "fiu":
-        raise ValueError(
+        raise InvalidValueError(
             f"a collective takes a contiguous one-dimensional array of numbers; got {vec.dtype} of shape {vec.shape}, "
             f"strides {vec.strides}. Pass np.ascontiguousarray(x).reshape(-1)."
         )

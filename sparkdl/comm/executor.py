@@ -10,8 +10,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.schedules.base import CollectiveSchedule, Recv, ScheduleStep, Send, planned
-from sparkdl.comm.transport.base import Array, CommError, Op, Pending, Transport
+from sparkdl.comm.transport.base import CommError, Op, Pending, Transport
 
 __all__ = ["MAX_UNDERWAY", "REDUCERS", "Instruction", "OpCode", "Program", "compiled", "execute"]
 

@@ -14,9 +14,10 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.collectives import AllreduceName, allreduce, barrier
 from sparkdl.comm.cost import LinkCost
-from sparkdl.comm.transport.base import Array, Transport
+from sparkdl.comm.transport.base import Transport
 
 __all__ = ["Candidate", "measure_link", "save_links", "time_candidates"]
 

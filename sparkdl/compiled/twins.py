@@ -20,6 +20,7 @@ from typing import Any, ParamSpec, TypeVar, cast
 import numpy as np
 
 from sparkdl.compiled import store
+from sparkdl.errors import InvalidValueError
 
 __all__ = ["compiling", "enabled", "kernels_in_use", "served", "twin"]
 
@@ -82,7 +83,9 @@ def twin(module: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
 def _decided() -> str:
     setting = os.environ.get("SPARKDL_COMPILED", "auto")
     if setting not in ("auto", "0", "1"):
-        raise ValueError(f"SPARKDL_COMPILED={setting}: it is auto (compiled kernels where they are ready), 1 or 0.")
+        raise InvalidValueError(
+            f"SPARKDL_COMPILED={setting}: it is auto (compiled kernels where they are ready), 1 or 0."
+        )
     if setting == "0":
         return ""
     if find_spec("numba") is None:

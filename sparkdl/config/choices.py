@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, get_type_hints
 
+from sparkdl._typing import Shape
 from sparkdl.comm.compress import COMPRESSORS, Compressor
 from sparkdl.comm.gossip import TOPOLOGIES, Topology
 from sparkdl.config.places import Where, closest
@@ -15,7 +16,7 @@ from sparkdl.config.schema import PATH, Codec, Named, Schema, own_keys, rule, sl
 from sparkdl.config.search_space import read_space, write_space
 from sparkdl.data import AUGMENTATIONS, KINDS, Augmentation, Kind
 from sparkdl.errors import ConfigError
-from sparkdl.nn import Layer, Loss, Sequential, Shape
+from sparkdl.nn import Layer, Loss, Sequential
 from sparkdl.nn.codec import INITIALIZERS, LAYERS, LOSSES
 from sparkdl.nn.layer import Initializer
 from sparkdl.nn.zoo import ZOO

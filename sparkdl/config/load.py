@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 import os
 import re
-import tomllib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from datetime import date, time
 from pathlib import Path
 from typing import Annotated, Any, get_type_hints
+
+import tomllib
 
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.places import Overridden, Where, show

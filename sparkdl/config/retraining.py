@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
+from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, FRACTION, NATURAL, NON_NEGATIVE, OPEN_UNIT, PATH
 from sparkdl.train.metrics import Metric
 
@@ -45,15 +46,17 @@ class LakeConfig:
 
     def __post_init__(self) -> None:
         if self.path is not None and self.table is not None:
-            raise ValueError("path and lake.table exclude each other. Keep one.")
+            raise InvalidValueError("path and lake.table exclude each other. Keep one.")
         if self.path is None and self.table is None and self.sql is None:
-            raise ValueError("path is required: a path. Or give lake.table or lake.sql.")
+            raise InvalidValueError("path is required: a path. Or give lake.table or lake.sql.")
         if self.sql is not None and ("{lake}" in self.sql) != (self.path is not None or self.table is not None):
-            raise ValueError("sql selects from {lake} if lake.path or lake.table says what that is, and only then.")
+            raise InvalidValueError(
+                "sql selects from {lake} if lake.path or lake.table says what that is, and only then."
+            )
         if (self.format == "delta" and self.path is None) or (
             self.format == "iceberg" and not (self.path or self.table)
         ):
-            raise ValueError(
+            raise InvalidValueError(
                 f'path is required with lake.format = "{self.format}". Or name the table without a format.'
             )
 
@@ -81,7 +84,7 @@ class Limits:
 
     def __post_init__(self) -> None:
         if self.warn is not None and self.stop is not None and self.stop < self.warn:
-            raise ValueError(f"stop must not be below warn; got {self.stop:g} and {self.warn:g}.")
+            raise InvalidValueError(f"stop must not be below warn; got {self.stop:g} and {self.warn:g}.")
 
 
 @dataclass(frozen=True)
@@ -137,7 +140,9 @@ class EvaluationConfig:
 
     def __post_init__(self) -> None:
         if not self.holdout and not self.share:
-            raise ValueError("holdout and evaluation.share must not both be 0: there would be no rows to judge on.")
+            raise InvalidValueError(
+                "holdout and evaluation.share must not both be 0: there would be no rows to judge on."
+            )
 
 
 @dataclass(frozen=True)

@@ -12,6 +12,7 @@ from sparkdl.config.places import show
 from sparkdl.config.retraining import ChecksConfig, EvaluationConfig, LakeConfig, RegistryConfig, WindowConfig
 from sparkdl.config.schema import PATH, Inline
 from sparkdl.data import DataSpec
+from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, NON_NEGATIVE, POSITIVE, Interval
 from sparkdl.nn import Loss
 from sparkdl.nn.losses.basic import SoftmaxCrossEntropy
@@ -64,12 +65,12 @@ class DataConfig:
 
     def __post_init__(self) -> None:
         if self.spec.label is None:
-            raise ValueError("label is required: a string, the column that training learns to predict.")
+            raise InvalidValueError("label is required: a string, the column that training learns to predict.")
         by_rule = [name for name in ("valid_fraction", "valid_column") if getattr(self.spec, name)]
         if self.valid is not None and by_rule:
-            raise ValueError(f"valid and data.{by_rule[0]} exclude each other. Keep one.")
+            raise InvalidValueError(f"valid and data.{by_rule[0]} exclude each other. Keep one.")
         if self.classes is not None and len({*self.classes}) < max(2, len(self.classes)):
-            raise ValueError(f"classes must be a list of at least 2 different labels; got {show(self.classes)}.")
+            raise InvalidValueError(f"classes must be a list of at least 2 different labels; got {show(self.classes)}.")
 
 
 @dataclass(frozen=True)
@@ -243,7 +244,7 @@ class Config:
 
     def __post_init__(self) -> None:
         if self.data.train is None and self.data.synthetic is None and self.lake is None:
-            raise ValueError("data.train is required: a path. Or give a number of synthetic rows, or a [lake].")
+            raise InvalidValueError("data.train is required: a path. Or give a number of synthetic rows, or a [lake].")
         check_virtual_workers(self.strategy, self.training.settings)
 
     def chosen(self, section: str) -> Any:

@@ -9,9 +9,10 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, TypeVar
 
 import numpy as np
+from typing_extensions import Self
 
 from sparkdl.dashboard.about import described_fit
 from sparkdl.dashboard.logged import Logged, listener

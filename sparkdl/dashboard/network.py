@@ -6,8 +6,9 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
+from sparkdl._typing import Shape
 from sparkdl.inputs import Inputs
-from sparkdl.nn import Concat, Graph, Layer, Model, Residual, Shape
+from sparkdl.nn import Concat, Graph, Layer, Model, Residual
 from sparkdl.nn.containers.sequential import Container
 from sparkdl.nn.layer import kind_of
 

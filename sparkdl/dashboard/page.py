@@ -10,6 +10,8 @@ from collections.abc import Mapping
 from importlib.resources import files
 from typing import Any
 
+from sparkdl.errors import InvalidValueError
+
 __all__ = ["data_of", "page"]
 
 STYLES = ("page.css",)
@@ -45,7 +47,7 @@ def data_of(text: str) -> dict[str, Any]:
     _, found, rest = text.partition(begin)
     data = json.loads(rest.partition("</script>")[0]) if found else None
     if not isinstance(data, dict) or not isinstance(data.get("fits"), list):
-        raise ValueError("it is no report of this package")
+        raise InvalidValueError("it is no report of this package")
     return data
 
 

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl.nn import Array
+from sparkdl._typing import Array
 from sparkdl.train.profiling.usage import Usage, WorkerTable
 
 __all__ = ["WorkerCourse", "shares"]

@@ -6,9 +6,10 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
+from sparkdl._typing import Shape
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
-from sparkdl.data.schema import Packing, Shape
+from sparkdl.data.schema import Packing
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import kind_from_json, kind_to_json
 from sparkdl.data.tabular.columns import check_sources

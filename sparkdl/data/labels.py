@@ -11,12 +11,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl.data.stats.invalid_rows import Array
+from sparkdl._typing import Array, Label
 from sparkdl.errors import DataError
 
 __all__ = ["Label", "LabelMap", "slips"]
 
-Label = bool | int | float | str
 CLOSE = 0.7  # of two labels, by `difflib`, that one may be meant by the other
 NAMES = {bool: "boolean", int: "integer", float: "float", str: "string"}
 MAX_NAMED = 5  # labels that a message lists

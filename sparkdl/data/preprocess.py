@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.data.stats.invalid_rows import Array
+from sparkdl._typing import Array
 from sparkdl.data.stats.moments import Moments
 
 __all__ = ["Preprocess"]

@@ -11,6 +11,7 @@ from difflib import get_close_matches
 import numpy as np
 import pyarrow as pa
 
+from sparkdl._typing import Shape
 from sparkdl.data.io.arrow import (
     is_bytes,
     is_identifier,
@@ -29,7 +30,6 @@ from sparkdl.errors import DataError
 
 __all__ = ["Field", "Packing", "Shape", "aligned", "check_columns", "resolve"]
 
-Shape = tuple[int, ...]
 TEXT_REMEDY = "Turn strings into numbers first, as StringIndexer and OneHotEncoder do."
 TIME_REMEDY = "Turn times into numbers first, as unix_timestamp, hour and dayofweek do."
 PARTS_REMEDY = "Make columns of the parts that are needed."

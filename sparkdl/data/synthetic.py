@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import numpy as np
 import pyarrow as pa
 
-from sparkdl.data.schema import Shape
+from sparkdl._typing import Shape
 
 __all__ = ["SYNTHETIC_CLASSES", "SYNTHETIC_SHAPE", "synthetic"]
 

@@ -14,9 +14,9 @@ from typing import Any, Protocol
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm import Transport, allgather, broadcast
 from sparkdl.distributed.worker.groups import NewGroup
-from sparkdl.nn import Array
 from sparkdl.train import Run, ShardWorker, Steps, Task
 from sparkdl.train.profiling.usage import Usage
 from sparkdl.train.sparse.dirty_rows import TableRows

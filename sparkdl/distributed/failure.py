@@ -6,7 +6,9 @@ import traceback
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
-from typing import Any, Self
+from typing import Any
+
+from typing_extensions import Self
 
 from sparkdl import errors
 from sparkdl.comm import CommError, PeerAborted, RendezvousError

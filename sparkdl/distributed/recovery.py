@@ -14,10 +14,10 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.distributed.protocol.messages import Message, MessageKind
 from sparkdl.distributed.worker.link import Link
 from sparkdl.errors import TrainingError
-from sparkdl.nn import Array
 from sparkdl.train import Run
 
 __all__ = ["METRIC_SUMS", "SurvivorStates", "send_survivor_state"]

@@ -12,12 +12,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.distributed.context import BY_RANK
 from sparkdl.distributed.driver.coordinator import Report
 from sparkdl.distributed.protocol.messages import Message, MessageKind
 from sparkdl.distributed.reduce.reduction import MEMORY
 from sparkdl.errors import TrainingError
-from sparkdl.nn import Array, Layout
+from sparkdl.nn import Layout
 from sparkdl.storage.mapped import mapped_zeros
 from sparkdl.train import Run
 

@@ -11,6 +11,7 @@ from sparkdl.api.training.settings import named
 from sparkdl.config import SCHEMA, ModelConfig, Named, Schema, TrainingConfig, Where
 from sparkdl.config.schema import slots
 from sparkdl.data import DataSpec
+from sparkdl.errors import InvalidTypeError
 from sparkdl.nn import Layer, Loss, Sequential, decode_layer, decode_loss, encode
 from sparkdl.nn.codec import LOSSES
 from sparkdl.nn.zoo import ZOO
@@ -82,7 +83,7 @@ def as_object(name: str, value: Any) -> Any:
     if name == "loss" and isinstance(value, Mapping) and "kind" in value:
         return decode_loss(value)
     if not isinstance(value, str | Mapping):
-        raise TypeError(f"{name} is one of sparkdl's, a name or a table; got {type(value).__name__}.")
+        raise InvalidTypeError(f"{name} is one of sparkdl's, a name or a table; got {type(value).__name__}.")
     return named(name, value, SOURCE)
 
 

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 from pyspark.ml.param import Param, Params, TypeConverters
 from pyspark.ml.param.shared import HasMaxIter, HasSeed, HasStepSize, HasValidationIndicatorCol, HasWeightCol
 
+from sparkdl.errors import InvalidValueError
 from sparkdl.ml.objects import converter
 
 __all__ = ["FitParams", "NetworkParams", "said", "with_getters", "with_setters"]
@@ -54,7 +55,7 @@ def _count(name: str) -> Callable[[Any], int]:
     def convert(value: Any) -> int:
         number = TypeConverters.toInt(value)
         if number < 1:
-            raise ValueError(f"{name} must be an integer >= 1; got {number}.")
+            raise InvalidValueError(f"{name} must be an integer >= 1; got {number}.")
         return number
 
     return convert

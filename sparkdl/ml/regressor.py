@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Self
+from typing import Any
 
 from pyspark import keyword_only
 from pyspark.ml.regression import RegressionModel, Regressor
 from pyspark.sql import DataFrame
+from typing_extensions import Self
 
 from sparkdl.api.inference.scoring import Outputs, transform
 from sparkdl.ml.params import with_setters

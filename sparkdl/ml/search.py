@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from typing import Any, Self
+from typing import Any
 
 from pyspark import keyword_only
 from pyspark.ml import Estimator, Model
 from pyspark.ml.param import Param, Params, TypeConverters
 from pyspark.sql import DataFrame
+from typing_extensions import Self
 
 from sparkdl.config import SCHEMA, Where
 from sparkdl.config.search_space import read_space, write_space
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.ml.objects import SOURCE
 from sparkdl.ml.params import with_getters, with_setters
 from sparkdl.ml.stages import NetworkEstimator, Stored
@@ -26,7 +27,7 @@ __all__ = ["NeuralNetworkSearch", "NeuralNetworkSearchModel"]
 def _space(value: Any) -> dict[str, Any]:
     """A space as a configuration has it, which can be saved."""
     if not isinstance(value, Mapping):
-        raise TypeError(f"space is a table of keys with their values; got {type(value).__name__}.")
+        raise InvalidTypeError(f"space is a table of keys with their values; got {type(value).__name__}.")
     plain = {key: found for key, found in value.items() if isinstance(found, Mapping)}
     read = read_space(plain, Where(SOURCE, "space")).distributions if plain else {}
     return write_space(Space.of({key: read.get(key, found) for key, found in value.items()}))

@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING, Any
 
+from sparkdl._typing import Array, Shape
 from sparkdl.inputs import Input, Inputs
 from sparkdl.nn import initializers
 from sparkdl.nn._aliases import unknown_name
@@ -25,7 +26,7 @@ from sparkdl.nn.initializers import (
     Signs,
     Zeros,
 )
-from sparkdl.nn.layer import Array, Clock, Ctx, Exchange, Grads, Initializer, Layer, Params, ParamSpec, Shape, kind_of
+from sparkdl.nn.layer import Clock, Ctx, Exchange, Grads, Initializer, Layer, Params, ParamSpec, kind_of
 from sparkdl.nn.layers.activation import (
     ELU,
     GELU,

@@ -15,46 +15,36 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input
-from sparkdl.nn import (
+from sparkdl.nn import initializers
+from sparkdl.nn.containers import checkpointed, graph, sequential
+from sparkdl.nn.layer import Layer, kind_of
+from sparkdl.nn.layers import (
     activation,
-    adaptive,
     attention,
-    checkpointed,
-    containers,
+    batch_ensemble,
     conv,
     conv1d,
-    conv_transpose,
+    conv3d,
     cross_attention,
     dense,
     dropout,
     elementwise,
     embedding,
-    graph,
-    initializers,
-    joint_losses,
     layer_norm,
-    local,
-    losses,
-    margin_losses,
-    members,
-    norm,
+    locally_connected,
+    normalization,
     parameter,
-    pool,
-    rectifier,
+    pooling,
     recurrent,
-    reduce,
     resize,
-    select,
     shape,
-    standardized,
-    table,
+    tabular,
     tokens,
     transformer,
-    vector_losses,
-    volume,
 )
-from sparkdl.nn.layer import Layer, kind_of
+from sparkdl.nn.losses import basic, joint, margin, standardized, vector
 from sparkdl.nn.losses.basic import Loss
 
 __all__ = ["INITIALIZERS", "LAYERS", "LOSSES", "PARTS", "decode_layer", "decode_loss", "encode"]
@@ -72,22 +62,22 @@ LAYERS: dict[str, type[Layer]] = _by_kind(
     activation.Sigmoid,
     activation.Softmax,
     activation.Tanh,
-    adaptive.AdaptiveAvgPool1D,
-    adaptive.AdaptiveAvgPool2D,
-    adaptive.AdaptiveMaxPool1D,
-    adaptive.AdaptiveMaxPool2D,
+    pooling.AdaptiveAvgPool1D,
+    pooling.AdaptiveAvgPool2D,
+    pooling.AdaptiveMaxPool1D,
+    pooling.AdaptiveMaxPool2D,
     attention.MultiHeadAttention,
     attention.PositionalEncoding,
     checkpointed.Checkpointed,
-    containers.Concat,
-    containers.Residual,
-    containers.Sequential,
+    sequential.Concat,
+    sequential.Residual,
+    sequential.Sequential,
     conv.Conv2D,
     conv1d.AvgPool1D,
     conv1d.Conv1D,
     conv1d.Conv1DTranspose,
     conv1d.MaxPool1D,
-    conv_transpose.Conv2DTranspose,
+    conv.Conv2DTranspose,
     cross_attention.CrossAttention,
     dense.Dense,
     dropout.Dropout,
@@ -102,61 +92,61 @@ LAYERS: dict[str, type[Layer]] = _by_kind(
     layer_norm.GroupNorm,
     layer_norm.LayerNorm,
     layer_norm.RMSNorm,
-    local.LocallyConnected2D,
-    norm.BatchNorm,
+    locally_connected.LocallyConnected2D,
+    normalization.BatchNorm,
     parameter.Expand,
     parameter.Parameter,
-    pool.AvgPool2D,
-    pool.GlobalAvgPool,
-    pool.MaxPool2D,
-    rectifier.ELU,
-    rectifier.GELU,
-    rectifier.Arctan,
-    rectifier.Arctanh,
-    rectifier.LeakyReLU,
-    rectifier.Log,
-    rectifier.LogSigmoid,
-    rectifier.SiLU,
-    rectifier.Softplus,
+    pooling.AvgPool2D,
+    pooling.GlobalAvgPool,
+    pooling.MaxPool2D,
+    activation.ELU,
+    activation.GELU,
+    activation.Arctan,
+    activation.Arctanh,
+    activation.LeakyReLU,
+    activation.Log,
+    activation.LogSigmoid,
+    activation.SiLU,
+    activation.Softplus,
     recurrent.GRU,
     recurrent.LSTM,
     recurrent.SimpleRNN,
-    reduce.Reduce,
+    shape.Reduce,
     resize.Crop2D,
     resize.PadChannels,
     resize.UpSample2D,
     resize.ZeroPad2D,
-    select.Pad,
-    select.Slice,
-    select.Take,
+    shape.Pad,
+    shape.Slice,
+    shape.Take,
     shape.Flatten,
     shape.Permute,
-    members.MemberDense,
-    members.Members,
+    batch_ensemble.MemberDense,
+    batch_ensemble.Members,
     shape.Reshape,
-    table.TableEmbedding,
+    tabular.TableEmbedding,
     tokens.FeatureTokens,
     tokens.ListTokens,
     transformer.TransformerBlock,
-    volume.AvgPool3D,
-    volume.Conv3D,
-    volume.MaxPool3D,
+    conv3d.AvgPool3D,
+    conv3d.Conv3D,
+    conv3d.MaxPool3D,
 )
 LOSSES: dict[str, type[Loss]] = _by_kind(
-    joint_losses.Joint,
-    joint_losses.Reconstruction,
-    losses.BinaryCrossEntropy,
-    losses.Huber,
-    losses.MAE,
-    losses.MSE,
-    losses.SoftmaxCrossEntropy,
-    margin_losses.BinaryHinge,
-    margin_losses.Hinge,
-    margin_losses.Triplet,
-    members.MemberMean,
+    joint.Joint,
+    joint.Reconstruction,
+    basic.BinaryCrossEntropy,
+    basic.Huber,
+    basic.MAE,
+    basic.MSE,
+    basic.SoftmaxCrossEntropy,
+    margin.BinaryHinge,
+    margin.Hinge,
+    margin.Triplet,
+    batch_ensemble.MemberMean,
     standardized.Standardized,
-    vector_losses.CosineDistance,
-    vector_losses.KLDivergence,
+    vector.CosineDistance,
+    vector.KLDivergence,
 )
 INITIALIZERS: dict[str, type[Any]] = _by_kind(
     initializers.Constant,
@@ -185,7 +175,7 @@ def encode(obj: Any) -> Data:
     """
     cls: type = type(obj)
     if not is_dataclass(cls):
-        raise ValueError(
+        raise InvalidValueError(
             f"{cls.__module__}.{cls.__qualname__} cannot be written as data: it is not a dataclass. Decorate its class "
             "with @dataclass(frozen=True)."
         )
@@ -228,7 +218,9 @@ def _encode_value(value: Any, where: str) -> Any:
         return [_encode_value(v, f"{where}[{i}]") for i, v in enumerate(value)]
     if is_dataclass(value) and not isinstance(value, type):
         return encode(value)
-    raise ValueError(f"{where} = {value!r} cannot be written as data; use numbers, text, layers or initializers.")
+    raise InvalidValueError(
+        f"{where} = {value!r} cannot be written as data; use numbers, text, layers or initializers."
+    )
 
 
 def _decode(
@@ -236,24 +228,26 @@ def _decode(
 ) -> Any:
     """Build one object. top: the kinds allowed for it, beside own classes of `base`; nested: those for its fields."""
     if not isinstance(data, Mapping) or not isinstance(data.get("kind"), str):
-        raise ValueError(f'{where}: must be a table with a "kind", one of {", ".join(sorted(top))}; got {data!r}.')
+        raise InvalidValueError(
+            f'{where}: must be a table with a "kind", one of {", ".join(sorted(top))}; got {data!r}.'
+        )
     kind = data["kind"]
     if kind not in top and ":" not in kind:
-        raise ValueError(f"{where}: unknown kind {kind!r}. {_nearest(kind, top)}")
+        raise InvalidValueError(f"{where}: unknown kind {kind!r}. {_nearest(kind, top)}")
     cls = top[kind] if kind in top else _own_class(kind, where, base)
     given = {k: v for k, v in data.items() if k != "kind"}
     known = {f.name: f for f in fields(cls) if f.init}
     for name in given:
         if name not in known:
-            raise ValueError(f"{where}: {kind} has no field {name!r}. {_nearest(name, known)}")
+            raise InvalidValueError(f"{where}: {kind} has no field {name!r}. {_nearest(name, known)}")
     missing = [name for name, f in known.items() if name not in given and _default(f) is MISSING]
     if missing:
-        raise ValueError(f"{where}: {kind} needs {', '.join(missing)}.")
+        raise InvalidValueError(f"{where}: {kind} needs {', '.join(missing)}.")
     values = {name: _decode_value(value, f"{where}.{name}", nested) for name, value in given.items()}
     try:
         return cls(**values)
     except (TypeError, ValueError) as e:
-        raise ValueError(f"{where}: {e}") from e
+        raise InvalidValueError(f"{where}: {e}") from e
 
 
 def _decode_value(value: Any, where: str, kinds: Mapping[str, type[Any]]) -> Any:
@@ -283,7 +277,7 @@ def _own_class(kind: str, where: str, base: type | None) -> type[Any]:
     found: type[Any] | None = next((cls for cls in (there, *alike) if _may_be_named(cls, base)), None)
     if found is None:
         place = "a notebook or a main script" if module == "__main__" else f"the module {module}"
-        raise ValueError(
+        raise InvalidValueError(
             f"{where}: {last} is a class of your own, from {place}, which this session does not know. Import its "
             "module, or run the code that defines it, and load again."
         )

@@ -12,7 +12,9 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.nn.layer import Array, Grads
+from sparkdl._typing import Array
+from sparkdl.errors import InvalidTypeError, InvalidValueError
+from sparkdl.nn.layer import Grads
 from sparkdl.ops.matmul import add_matmul, matmul
 
 __all__ = ["Fresh", "Gradients", "Unwanted", "add", "add_product", "fresh", "place", "wanted", "zero_untouched"]
@@ -68,13 +70,13 @@ class Gradients(MutableMapping[str, Any]):
     def __setitem__(self, name: str, value: Any) -> None:
         """`g[name] += value` ends here, with the array that it has added to. Errors: ValueError for any other."""
         if not isinstance(self.places[name], Unwanted) and value is not self[name]:
-            raise ValueError(
+            raise InvalidValueError(
                 f"A layer adds to its gradients in place, since others may have added before; got a new value for "
                 f'g["{name}"]. Write g["{name}"] += value.'
             )
 
     def __delitem__(self, name: str) -> None:
-        raise TypeError(f'g["{name}"] cannot be deleted: gradients have fixed places.')
+        raise InvalidTypeError(f'g["{name}"] cannot be deleted: gradients have fixed places.')
 
     def __iter__(self) -> Iterator[str]:
         return iter(self.places)

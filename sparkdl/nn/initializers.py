@@ -16,7 +16,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from sparkdl.nn.layer import Array, Initializer, Shape
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
+from sparkdl.nn.layer import Initializer
 
 __all__ = [
     "Constant",
@@ -130,7 +132,9 @@ class Orthogonal:
 
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
         if len(shape) < 2:
-            raise ValueError(f"Orthogonal() needs a weight of 2 or more axes; got shape {shape}. Use RandomNormal?")
+            raise InvalidValueError(
+                f"Orthogonal() needs a weight of 2 or more axes; got shape {shape}. Use RandomNormal?"
+            )
         rows, cols = math.prod(shape[:-1]), shape[-1]
         q, r = np.linalg.qr(rng.standard_normal((max(rows, cols), min(rows, cols))))
         q *= np.where(np.diagonal(r) < 0, -1.0, 1.0)
@@ -171,7 +175,7 @@ class RandomNormal:
 
     def __post_init__(self) -> None:
         if not 0 <= self.std < math.inf:
-            raise ValueError(f"RandomNormal(std={self.std}): std must be finite and at least 0.")
+            raise InvalidValueError(f"RandomNormal(std={self.std}): std must be finite and at least 0.")
 
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
         return self.rows(rng, 0, shape)

@@ -13,10 +13,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import numpy as np
+from typing_extensions import Self
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidTypeError
 from sparkdl.nn.cost import Cost
 
 __all__ = [
@@ -36,8 +39,6 @@ __all__ = [
     "priced",
 ]
 
-Array = np.ndarray[Any, np.dtype[Any]]
-Shape = tuple[int, ...]
 Initializer = Callable[[np.random.Generator, Shape], Array]
 Params = Mapping[str, Any]  # name -> array, or name of a sublayer -> Params
 Grads = MutableMapping[str, Any]  # the same for gradients, which are added to: g["W"] += ...
@@ -183,7 +184,7 @@ def check_complete(cls: type, base: type, constants: tuple[str, ...] = ()) -> No
         if name in getattr(cls, "__abstractmethods__", ())
     ]
     if lacking:
-        raise TypeError(
+        raise InvalidTypeError(
             f"{cls.__name__} lacks {', '.join(lacking)}: define {'it' if len(lacking) == 1 else 'them'} as "
             f"help(sparkdl.nn.{base.__name__}) says."
         )

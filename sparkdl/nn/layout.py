@@ -8,8 +8,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.nn.initializers import draw_into
-from sparkdl.nn.layer import Array, Params, ParamSpec
+from sparkdl.nn.layer import Params, ParamSpec
 from sparkdl.ops.int8 import Int8Matrix
 
 __all__ = ["Constants", "Layout", "Segment", "is_constant"]

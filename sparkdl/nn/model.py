@@ -11,12 +11,14 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
 from sparkdl.compiled import enabled
 from sparkdl.compiled.tiles import wide
+from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Inputs
 from sparkdl.nn.containers.sequential import Sequential, run_backward, run_forward
 from sparkdl.nn.gradients import Gradients, zero_untouched
-from sparkdl.nn.layer import Array, Ctx, Layer, Shape
+from sparkdl.nn.layer import Ctx, Layer
 from sparkdl.nn.layers.activation import Sigmoid, Softmax
 from sparkdl.nn.layout import Constants, Layout
 from sparkdl.nn.losses.basic import Loss
@@ -60,7 +62,7 @@ class Model:
         while isinstance(last, Sequential) and last.layers:
             last = last.layers[-1]
         if self.loss.from_logits and isinstance(last, Softmax | Sigmoid):
-            raise ValueError(
+            raise InvalidValueError(
                 f"{type(self.loss).__name__} takes logits and applies the link itself, but the net ends in {last}. "
                 f"Leave that layer out; predictions are probabilities all the same."
             )
@@ -167,4 +169,4 @@ class Model:
         # Said here for all nets, since some layers, such as Flatten, would take any shape.
         if x.shape[1:] != self.in_shape:
             expected = ", ".join(["N", *map(str, self.in_shape)])
-            raise ValueError(f"The model takes x of shape ({expected}); got {x.shape}. Reshape it?")
+            raise InvalidValueError(f"The model takes x of shape ({expected}); got {x.shape}. Reshape it?")

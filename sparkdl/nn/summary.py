@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
+from sparkdl._typing import Shape
 from sparkdl.nn.containers.sequential import Child, Container
 from sparkdl.nn.cost import Cost
-from sparkdl.nn.layer import Shape, kind_of
+from sparkdl.nn.layer import kind_of
 from sparkdl.nn.model import Model
 from sparkdl.ops.int8 import Int8Matrix
 

@@ -8,7 +8,9 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.nn.layer import Array, Ctx, Layer, Shape
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
+from sparkdl.nn.layer import Ctx, Layer
 from sparkdl.nn.layout import Layout
 
 __all__ = ["check_layer"]
@@ -59,7 +61,7 @@ def _slope(dy: Array, f: Callable[[float], Array]) -> float:
 
 def _same_slope(what: str, given: Any, measured: float) -> None:
     if not abs(given - measured) <= CLOSE * max(1.0, abs(measured)):
-        raise ValueError(
+        raise InvalidValueError(
             f"{what} by which the outputs change by {given:.6g} along a random direction; they change by "
             f"{measured:.6g}. The sum of the samples' gradients is wanted."
         )
@@ -67,4 +69,4 @@ def _same_slope(what: str, given: Any, measured: float) -> None:
 
 def _same_shape(what: str, wanted: Shape, given: Any) -> None:
     if np.shape(given) != wanted:
-        raise ValueError(f"{what} of shape {np.shape(given)}; with {ROWS} samples it must be {wanted}.")
+        raise InvalidValueError(f"{what} of shape {np.shape(given)}; with {ROWS} samples it must be {wanted}.")

@@ -5,10 +5,9 @@ A gradient takes the forward *output* y, so that a layer need not keep its input
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import twin
 
 __all__ = [
@@ -35,8 +34,6 @@ __all__ = [
     "tanh",
     "tanh_grad",
 ]
-
-Array = np.ndarray[Any, np.dtype[Any]]
 
 
 @twin("sparkdl.ops.fast.activation")

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.ops.pool import max_pool, max_pool_grad
 from sparkdl.ops.resample import along_axes
-from sparkdl.ops.window import Array, Pair, Window
+from sparkdl.ops.window import Pair, Window
 
 __all__ = ["adaptive_avg", "adaptive_avg_grad", "adaptive_max", "adaptive_max_grad", "bounds"]
 

@@ -24,10 +24,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
 from sparkdl.compiled import enabled
 from sparkdl.compiled.tiles import wide
+from sparkdl.errors import InvalidValueError
 from sparkdl.ops import conv, direct, fft, winograd
-from sparkdl.ops.window import Array, Pair, Shape, Window
+from sparkdl.ops.window import Pair, Window
 
 __all__ = [
     "ALGORITHMS",
@@ -114,7 +116,7 @@ def preferring(algorithm: str = "rule", strict: bool = False) -> Iterator[None]:
     """Inside, in all threads, what layers with algorithm="auto" take: "rule", "tuned", or one where it applies."""
     global _preferred, _strict
     if algorithm not in ALGORITHM_CHOICES[1:]:
-        raise ValueError(
+        raise InvalidValueError(
             f"There is no algorithm {algorithm!r} for convolution; there are {', '.join(ALGORITHM_CHOICES[1:])}."
         )
     before = _preferred, _strict
@@ -139,7 +141,7 @@ def choose_name(wish: str, problem: Problem) -> str:
         name = by_rule(problem, _strict)
     if not ALGORITHMS[name].applies(problem.win, problem.groups):
         if wish != "auto":
-            raise ValueError(
+            raise InvalidValueError(
                 f"The algorithm {wish!r} does not apply to groups={problem.groups} and {problem.win}; leave the choice "
                 f'to algorithm="auto"?'
             )

@@ -12,15 +12,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import twin
 
 __all__ = ["attention", "attention_grad", "scores_grad", "to_probabilities"]
 
-Array = np.ndarray[Any, np.dtype[Any]]
 
 BLOCK_ELEMENTS = 1 << 16  # scores in one block
 

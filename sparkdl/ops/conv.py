@@ -20,12 +20,13 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
 from sparkdl.compiled import enabled, twin
 from sparkdl.compiled.blas import rows_are_alike
 from sparkdl.ops.depthwise import depthwise, depthwise_grad_data, depthwise_grad_weights
 from sparkdl.ops.matmul import add_matmul, matmul
 from sparkdl.ops.phases import Phase, phases
-from sparkdl.ops.window import Array, Block, Pair, Shape, Window, blocks, patch, taps, windows
+from sparkdl.ops.window import Block, Pair, Window, blocks, patch, taps, windows
 
 __all__ = ["conv2d", "conv2d_grad_data", "conv2d_grad_weights", "gather_rows", "scatter_rows"]
 
@@ -113,7 +114,7 @@ def scatter_rows(rows: Array, shape: Shape, win: Window) -> Array:
     out = win.out_size((height, width))
     dx, parts = np.zeros(shape, rows.dtype), rows.reshape(n, *out, math.prod(win.kernel), c)
     for tap in taps((height, width), out, win):
-        dx[:, *tap.inside] += parts[:, *tap.out, tap.place]
+        dx[(slice(None), *tap.inside)] += parts[(slice(None), *tap.out, tap.place)]
     return dx
 
 

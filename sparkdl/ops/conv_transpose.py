@@ -11,8 +11,9 @@ so its three kernels are those of convolution in another order.
 
 from __future__ import annotations
 
+from sparkdl._typing import Array
 from sparkdl.ops.conv import conv2d, conv2d_grad_data, conv2d_grad_weights
-from sparkdl.ops.window import Array, Pair, Window
+from sparkdl.ops.window import Pair, Window
 
 __all__ = ["conv2d_transpose", "conv2d_transpose_grad_data", "conv2d_transpose_grad_weights"]
 

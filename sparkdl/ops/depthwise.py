@@ -9,8 +9,9 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
 from sparkdl.compiled import twin
-from sparkdl.ops.window import Array, Block, Pair, Shape, Window, blocks, patch, taps, windows
+from sparkdl.ops.window import Block, Pair, Window, blocks, patch, taps, windows
 
 __all__ = ["depthwise", "depthwise_grad_data", "depthwise_grad_weights"]
 
@@ -43,7 +44,9 @@ def depthwise_grad_data(dy: Array, filters: Array, size: Pair, win: Window) -> A
     for start in range(0, len(dy), images):
         part, slopes = dx[start : start + images], dy[start : start + images]
         for tap in taps(size, (dy.shape[1], dy.shape[2]), win):
-            part[:, *tap.inside] += slopes[:, *tap.out] * filters[tap.place // kw, tap.place % kw]
+            part[(slice(None), *tap.inside)] += (
+                slopes[(slice(None), *tap.out)] * filters[tap.place // kw, tap.place % kw]
+            )
     return dx
 
 

@@ -20,10 +20,11 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
 from sparkdl.compiled import enabled, twin
 from sparkdl.ops.conv import conv2d_grad_data
 from sparkdl.ops.phases import phases
-from sparkdl.ops.window import Array, Block, Pair, Shape, Window, blocks, patch
+from sparkdl.ops.window import Block, Pair, Window, blocks, patch
 
 __all__ = ["applies", "correlate", "direct", "direct_grad_data", "direct_grad_weights"]
 

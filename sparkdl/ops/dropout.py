@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-import numpy as np
-
+from sparkdl._typing import Array
 from sparkdl.compiled import twin
 
 __all__ = ["drop"]
-
-Array = np.ndarray[Any, np.dtype[Any]]
 
 
 @twin("sparkdl.ops.fast.dropout")

@@ -8,11 +8,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.ops.gelu import normal_cdf
 
 __all__ = ["UNARY_FUNCTIONS", "Function", "erf", "hard_swish", "hard_swish_grad", "rounded"]
 
-Array = np.ndarray[Any, np.dtype[Any]]
 
 NEAR = 0.5  # below, 1 - erfc x has lost digits of erf x; a series keeps them
 SERIES = [(-1) ** n / (math.factorial(n) * (2 * n + 1)) for n in range(14)]  # erf x = 2 / sqrt(pi) sum_n c_n x^(2n + 1)

@@ -19,7 +19,8 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from sparkdl.ops.window import Array, Pair, Window
+from sparkdl._typing import Array
+from sparkdl.ops.window import Pair, Window
 
 __all__ = ["applies", "fft", "fft_grad_data", "fft_grad_weights"]
 

@@ -13,16 +13,15 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Iterator
-from typing import Any
 
 import numpy as np
 from numpy.polynomial import chebyshev
 
+from sparkdl._typing import Array
 from sparkdl.compiled import twin
 
 __all__ = ["exponent", "gelu", "gelu_grad", "gelu_tanh", "gelu_tanh_grad", "normal_cdf"]
 
-Array = np.ndarray[Any, np.dtype[Any]]
 
 FARTHEST = 12.0  # z up to which P is fitted; beyond, where erfc z < 1e-64, the order of magnitude is right
 LEAST_T = 2 / (2 + FARTHEST)

@@ -7,17 +7,18 @@ arXiv:1712.05877). Sums of whole numbers are exact, so they do not depend on who
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import Any
 
 import numpy as np
+from typing_extensions import Self
 
+from sparkdl._typing import Array
 from sparkdl.compiled import twin
 from sparkdl.compiled.byte_tiles import COLUMNS, GROUP
 from sparkdl.ops.matmul import matmul
 
 __all__ = ["STEPS", "Int8Matrix", "matmul_int8", "product"]
 
-Array = np.ndarray[Any, np.dtype[Any]]
 
 STEPS = 126  # from a row's least entry to its greatest; both rounded, 127 at most
 LARGEST = 127  # of the weights

@@ -9,15 +9,14 @@ cache.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import twin
 
 __all__ = ["group_norm", "group_norm_grad", "layer_norm", "layer_norm_grad", "rms_norm", "rms_norm_grad"]
 
-Array = np.ndarray[Any, np.dtype[Any]]
 
 BLOCK_ELEMENTS = 1 << 16
 

@@ -15,7 +15,8 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from sparkdl.ops.window import Array, Pair, Window, patch, taps, windows
+from sparkdl._typing import Array
+from sparkdl.ops.window import Pair, Window, patch, taps, windows
 
 __all__ = ["local2d", "local2d_grad_data", "local2d_grad_weights"]
 
@@ -44,8 +45,8 @@ def local2d_grad_data(dy: Array, W: Array, size: Pair, win: Window) -> Array:
     dx = np.zeros((len(dy), *size, c), W.dtype)
     for tap in taps(size, (oh, ow), win):
         filters = W[:, :, tap.place // kw, tap.place % kw][tap.out]  # (h, w, C, F) of the outputs that see the image
-        seen = dy[:, *tap.out].transpose(1, 2, 0, 3)
-        dx[:, *tap.inside] += (seen @ filters.transpose(0, 1, 3, 2)).transpose(2, 0, 1, 3)
+        seen = dy[(slice(None), *tap.out)].transpose(1, 2, 0, 3)
+        dx[(slice(None), *tap.inside)] += (seen @ filters.transpose(0, 1, 3, 2)).transpose(2, 0, 1, 3)
     return dx
 
 

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import twin
 from sparkdl.ops.norm import fold, repeat
 
 __all__ = ["add_matmul", "matmul"]
-
-Array = np.ndarray[Any, np.dtype[Any]]
 
 
 @twin("sparkdl.ops.fast.matmul")

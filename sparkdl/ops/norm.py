@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import twin
 
 __all__ = [
@@ -27,7 +27,6 @@ __all__ = [
     "unfold",
 ]
 
-Array = np.ndarray[Any, np.dtype[Any]]
 
 Gate = tuple[Array, Array]
 

@@ -12,7 +12,9 @@ from typing import Literal, get_args
 
 import numpy as np
 
-from sparkdl.ops.window import Array, Pads, Pair
+from sparkdl._typing import Array
+from sparkdl.errors import InvalidValueError
+from sparkdl.ops.window import Pads, Pair
 
 __all__ = ["MODES", "PaddingMode", "crop2d", "pad2d", "pad2d_grad", "source"]
 
@@ -26,7 +28,7 @@ def source(size: int, pads: Pair, mode: str) -> Array:
     """Which of `size` positions each position of the padded axis repeats. Raises ValueError where there is none."""
     most = size - 1 if mode == "reflect" else size
     if mode != "replicate" and max(pads) > most:
-        raise ValueError(f"{mode} padding of {size} positions reaches {most} at most on a side; got {pads}")
+        raise InvalidValueError(f"{mode} padding of {size} positions reaches {most} at most on a side; got {pads}")
     at: Array = np.pad(np.arange(size), pads, _NUMPY[mode])  # type: ignore[call-overload]
     return at
 

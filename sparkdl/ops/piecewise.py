@@ -12,12 +12,11 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import twin
 from sparkdl.ops.embedding import embed, embed_grad
 
 __all__ = ["piecewise", "piecewise_grad"]
-
-Array = np.ndarray[Any, np.dtype[Any]]
 
 
 @twin("sparkdl.ops.fast.piecewise")

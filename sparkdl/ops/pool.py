@@ -9,8 +9,9 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
 from sparkdl.compiled import twin
-from sparkdl.ops.window import Array, Pads, Pair, Shape, Window, blocks, patch, taps, windows
+from sparkdl.ops.window import Pads, Pair, Window, blocks, patch, taps, windows
 
 __all__ = ["avg_pool", "avg_pool_grad", "coverage", "largest", "max_pool", "max_pool_grad", "row_share"]
 
@@ -58,11 +59,11 @@ def max_pool_grad(dy: Array, at: Array, size: Pair, win: Window) -> Array:
     dx = _blank(dy, size, win)
     for images in _images(dy.shape):
         for tap in taps(size, dy.shape[1:3], win):
-            taken, target = at[images, *tap.out] == tap.place, dx[images, *tap.inside]
+            taken, target = at[(images, *tap.out)] == tap.place, dx[(images, *tap.inside)]
             if _disjoint(win):
-                np.multiply(dy[images, *tap.out], taken, out=target)
+                np.multiply(dy[(images, *tap.out)], taken, out=target)
             else:
-                target += dy[images, *tap.out] * taken
+                target += dy[(images, *tap.out)] * taken
     return dx
 
 
@@ -89,11 +90,11 @@ def avg_pool_grad(dy: Array, size: Pair, win: Window, counts: Array) -> Array:
     for images in _images(dy.shape):
         spread = dy[images] * share
         for tap in taps(size, dy.shape[1:3], win):
-            target = dx[images, *tap.inside]
+            target = dx[(images, *tap.inside)]
             if _disjoint(win):
-                target[...] = spread[:, *tap.out]
+                target[...] = spread[(slice(None), *tap.out)]
             else:
-                target += spread[:, *tap.out]
+                target += spread[(slice(None), *tap.out)]
     return dx
 
 

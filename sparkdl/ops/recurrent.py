@@ -11,10 +11,9 @@ steps (the caller's).
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import twin
 from sparkdl.ops.matmul import add_matmul, matmul
 
@@ -30,8 +29,6 @@ __all__ = [
     "rnn",
     "rnn_grad",
 ]
-
-Array = np.ndarray[Any, np.dtype[Any]]
 
 
 def rnn(G: Array, U: Array, h0: Array, keep: Array | None) -> Array:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import twin
-from sparkdl.ops.window import Array, Pair
+from sparkdl.ops.window import Pair
 
 __all__ = ["along_axes", "bilinear", "bilinear_grad", "nearest", "nearest_grad"]
 

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import twin
 
 __all__ = ["cross_entropy", "log_softmax", "log_softmax_grad", "logsumexp", "softmax", "softmax_grad"]
-
-Array = np.ndarray[Any, np.dtype[Any]]
 
 
 def logsumexp(z: Array) -> Array:

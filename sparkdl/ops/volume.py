@@ -16,8 +16,9 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
 from sparkdl.ops.algorithms import Algorithm, Problem, choose
-from sparkdl.ops.window import Array, Shape, Window, taps
+from sparkdl.ops.window import Window, taps
 
 __all__ = ["conv3d", "conv3d_grad_data", "conv3d_grad_weights"]
 

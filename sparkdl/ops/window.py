@@ -9,6 +9,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.lib.stride_tricks import as_strided
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
+
 __all__ = [
     "Array",
     "Block",
@@ -26,8 +29,6 @@ __all__ = [
     "windows",
 ]
 
-Array = np.ndarray[Any, np.dtype[Any]]
-Shape = tuple[int, ...]
 Block = tuple[slice, slice]  # images, rows of a block of an output (N, OH, ...)
 Pair = tuple[int, int]  # over (height, width)
 Pads = tuple[Pair, Pair]  # ((top, bottom), (left, right))
@@ -73,7 +74,7 @@ def pair(name: str, value: Any, least: int = 1) -> Pair:
     except (TypeError, ValueError):
         result = (least - 1, least - 1)
     if min(result) < least:
-        raise ValueError(f"{name} must be an integer >= {least} or two of them, (height, width); got {value!r}")
+        raise InvalidValueError(f"{name} must be an integer >= {least} or two of them, (height, width); got {value!r}")
     return result
 
 
@@ -95,7 +96,7 @@ def resolve_padding(padding: Padding, size: Pair, kernel: Pair, stride: Pair, di
             return pair("padding", (top, bottom), 0), pair("padding", (left, right), 0)
         ph, pw = pair("padding", sides, 0)
     except (TypeError, ValueError):
-        raise ValueError(
+        raise InvalidValueError(
             f'padding must be "same", "valid", p, (ph, pw) or ((top, bottom), (left, right)), all >= 0; got {padding!r}'
         ) from None
     return (ph, ph), (pw, pw)

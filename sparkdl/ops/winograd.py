@@ -20,10 +20,11 @@ from collections.abc import Callable, Iterator
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import twin
 from sparkdl.ops.matmul import add_matmul, matmul
 from sparkdl.ops.scratch import scratch
-from sparkdl.ops.window import Array, Block, Pads, Pair, Window, blocks, patch, windows
+from sparkdl.ops.window import Block, Pads, Pair, Window, blocks, patch, windows
 
 __all__ = [
     "applies",

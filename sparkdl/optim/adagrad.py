@@ -6,8 +6,9 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.fields import POSITIVE
-from sparkdl.optim.base import Array, State
+from sparkdl.optim.base import State
 from sparkdl.optim.rule import ElementwiseRule
 
 __all__ = ["AdaGrad"]

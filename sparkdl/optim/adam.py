@@ -8,9 +8,10 @@ from functools import lru_cache
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import twin
 from sparkdl.fields import FRACTION, NON_NEGATIVE, POSITIVE
-from sparkdl.optim.base import Array, State
+from sparkdl.optim.base import State
 from sparkdl.optim.rule import ElementwiseRule
 
 __all__ = ["Adam", "AdamW", "Nadam", "adapted", "moments"]

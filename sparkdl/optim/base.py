@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Any, Protocol
+from typing import Protocol
 
-import numpy as np
+from sparkdl._typing import Array
 
 __all__ = ["Array", "Optimizer", "Segment", "State"]
 
-Array = np.ndarray[Any, np.dtype[Any]]
 State = dict[str, Array]
 
 

@@ -9,7 +9,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl.optim.base import Array, Segment
+from sparkdl._typing import Array
+from sparkdl.optim.base import Segment
 
 __all__ = ["BLOCK", "Span", "block_slices", "norm", "runs", "scratch_for", "tensors"]
 

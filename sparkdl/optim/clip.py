@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.fields import POSITIVE, check_fields
 from sparkdl.optim import blocks
-from sparkdl.optim.base import Array
 from sparkdl.optim.blocks import norm
 
 __all__ = ["Clip", "clip_by_norm", "clip_by_value", "norm"]

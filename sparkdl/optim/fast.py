@@ -11,8 +11,8 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import Real, Real1, exact_kernel, takes
-from sparkdl.optim.base import Array
 
 __all__ = ["adapted", "moments", "momentum"]
 

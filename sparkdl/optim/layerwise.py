@@ -7,9 +7,10 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.fields import FRACTION, NON_NEGATIVE, POSITIVE
 from sparkdl.optim.adam import adapted, moments
-from sparkdl.optim.base import Array, Segment, State
+from sparkdl.optim.base import Segment, State
 from sparkdl.optim.blocks import block_slices, norm, scratch_for, tensors
 from sparkdl.optim.rule import Rule, tick
 

@@ -13,8 +13,10 @@ from typing import ClassVar
 
 import numpy as np
 
+from sparkdl._typing import Array
+from sparkdl.errors import InvalidValueError
 from sparkdl.fields import FRACTION, POSITIVE, Interval, check_fields
-from sparkdl.optim.base import Array, State
+from sparkdl.optim.base import State
 
 __all__ = ["BMUF", "OUTER", "Average", "DiLoCo", "Elastic", "OuterOptimizer", "SlowMo"]
 
@@ -145,7 +147,7 @@ class Elastic:
         """
         alpha = 0.9 / workers if self.alpha is None else self.alpha
         if alpha * (workers + 1) >= 2:
-            raise ValueError(
+            raise InvalidValueError(
                 f"Elastic(alpha={alpha}): alpha * (workers + 1) must be below 2; got {workers} workers. "
                 f"Lower alpha, or leave it out for 0.9 / workers."
             )

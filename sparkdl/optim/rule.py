@@ -11,8 +11,10 @@ from functools import lru_cache
 
 import numpy as np
 
+from sparkdl._typing import Array
+from sparkdl.errors import InvalidValueError
 from sparkdl.fields import NON_NEGATIVE, POSITIVE, check_fields
-from sparkdl.optim.base import Array, Optimizer, Segment, State
+from sparkdl.optim.base import Optimizer, Segment, State
 from sparkdl.optim.blocks import Span, block_slices, runs, scratch_for, tensors
 
 __all__ = ["ElementwiseRule", "Rule", "tick"]
@@ -40,10 +42,14 @@ class Rule(Optimizer):
         patterns: object = self.exclude
         if not isinstance(patterns, (list, tuple)) or not all(isinstance(p, str) for p in patterns):
             kind = type(self).__name__
-            raise ValueError(f'{kind}(exclude={patterns!r}): exclude must be a tuple of patterns, such as ("*/b",).')
+            raise InvalidValueError(
+                f'{kind}(exclude={patterns!r}): exclude must be a tuple of patterns, such as ("*/b",).'
+            )
         object.__setattr__(self, "exclude", tuple(patterns))
         if not all(isinstance(f, int | float) and 0 <= f < math.inf for f in self.rates.values()):
-            raise ValueError(f"{type(self).__name__}(rates={self.rates!r}): factors of the rate are numbers >= 0.")
+            raise InvalidValueError(
+                f"{type(self).__name__}(rates={self.rates!r}): factors of the rate are numbers >= 0."
+            )
 
     @property
     @abstractmethod

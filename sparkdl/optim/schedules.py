@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, FRACTION, NON_NEGATIVE, OPEN_UNIT, POSITIVE, UNIT, Interval, check_fields
 
 __all__ = [
@@ -83,7 +84,7 @@ class MultiStep(Schedule):
         super().__post_init__()
         epochs = tuple(self.milestones)
         if any(m not in COUNT["within"] for m in epochs) or list(epochs) != sorted(set(epochs)):
-            raise ValueError(f"MultiStep(milestones={epochs}): milestones must be epochs from 1 on, each later.")
+            raise InvalidValueError(f"MultiStep(milestones={epochs}): milestones must be epochs from 1 on, each later.")
         object.__setattr__(self, "milestones", epochs)
 
     def factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
@@ -155,7 +156,7 @@ class OnPlateau(Schedule):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.mode not in ("min", "max"):
-            raise ValueError(f'OnPlateau(mode={self.mode!r}): mode must be "min" or "max".')
+            raise InvalidValueError(f'OnPlateau(mode={self.mode!r}): mode must be "min" or "max".')
 
     def init(self) -> dict[str, Any]:
         return {"factor": 1.0, "best": None, "bad": 0}
@@ -201,7 +202,7 @@ class WarmUp(Schedule):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.steps and self.epochs:
-            raise ValueError(f"WarmUp(steps={self.steps}, epochs={self.epochs}): give one of the two.")
+            raise InvalidValueError(f"WarmUp(steps={self.steps}, epochs={self.epochs}): give one of the two.")
 
     def init(self) -> dict[str, Any]:
         return self.then.init()

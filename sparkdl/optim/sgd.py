@@ -6,9 +6,11 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import twin
+from sparkdl.errors import InvalidValueError
 from sparkdl.fields import FRACTION
-from sparkdl.optim.base import Array, State
+from sparkdl.optim.base import State
 from sparkdl.optim.rule import ElementwiseRule
 
 __all__ = ["SGD", "momentum"]
@@ -30,7 +32,9 @@ class SGD(ElementwiseRule):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.nesterov and not self.momentum:
-            raise ValueError("SGD(nesterov=True, momentum=0): Nesterov needs momentum; set it, for example to 0.9.")
+            raise InvalidValueError(
+                "SGD(nesterov=True, momentum=0): Nesterov needs momentum; set it, for example to 0.9."
+            )
 
     @property
     def slots(self) -> tuple[str, ...]:

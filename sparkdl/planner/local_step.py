@@ -10,11 +10,12 @@ from typing import Any, NamedTuple, cast
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.data import Handle, Piece, ShardReader
 from sparkdl.data.shards.reader import Batch
 from sparkdl.errors import ConfigError
 from sparkdl.free_memory import BASE_BYTES
-from sparkdl.nn import Array, Ctx, Sequential
+from sparkdl.nn import Ctx, Sequential
 from sparkdl.nn.gradients import Gradients, zero_untouched
 from sparkdl.nn.layout import Layout
 from sparkdl.train import Profile, Run, ShardWorker, StepVector, Task, apply_update

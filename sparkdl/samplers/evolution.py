@@ -10,6 +10,7 @@ from functools import partial
 
 import numpy as np
 
+from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, Interval, check_fields
 from sparkdl.samplers.base import Finished, NextTrial, SearchProblem, Trial, Values, by_cost, first_new
 from sparkdl.samplers.mutations import mutated
@@ -46,7 +47,7 @@ class Evolution:
     def begin(self, problem: SearchProblem) -> NextTrial:
         """As `Sampler.begin`."""
         if not problem.layers:
-            raise ValueError(
+            raise InvalidValueError(
                 "Evolution changes the layers of a network, and this one is no list of layers. Name one of the "
                 "zoo that is, such as mlp or cnn, or list the layers."
             )

@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from sparkdl.errors import InvalidValueError, MissingDependencyError
 from sparkdl.fields import COUNT, check_fields
 from sparkdl.samplers.base import Finished, NextTrial, SearchProblem, Trial, Values, first_new
 from sparkdl.samplers.space import Distribution, Integers, LogIntegers, LogUniform, OneOf, Uniform
@@ -39,15 +40,15 @@ class OptunaSearch:
         try:
             import optuna
         except ImportError as e:
-            raise ImportError("OptunaSearch needs Optuna: pip install 'sparkdl-train[optuna]'.") from e
+            raise MissingDependencyError("OptunaSearch needs Optuna: pip install 'sparkdl-train[optuna]'.") from e
         found = getattr(optuna.samplers, self.sampler, None)
         if not (isinstance(found, type) and issubclass(found, optuna.samplers.BaseSampler)):
             known = [name for name in dir(optuna.samplers) if name.endswith("Sampler") and name != "BaseSampler"]
-            raise ValueError(f"sampler is one of {', '.join(known)}; got {self.sampler!r}.")
+            raise InvalidValueError(f"sampler is one of {', '.join(known)}; got {self.sampler!r}.")
         try:
             sampler = found(**{"seed": problem.seed, **self.options})
         except TypeError as e:
-            raise ValueError(f"options are the arguments of {self.sampler}: {e}") from e
+            raise InvalidValueError(f"options are the arguments of {self.sampler}: {e}") from e
         loud = optuna.logging.get_verbosity()
         optuna.logging.set_verbosity(optuna.logging.WARNING)  # it tells that there is a study
         try:

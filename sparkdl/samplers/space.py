@@ -9,6 +9,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
+from sparkdl.errors import InvalidValueError
+
 __all__ = ["DISTRIBUTIONS", "Distribution", "Integers", "LogIntegers", "LogUniform", "OneOf", "Space", "Uniform"]
 
 DIGITS = 4  # of a number that is drawn: it is to be read, and pasted into a configuration
@@ -44,9 +46,9 @@ class _Range(Distribution):
     def __post_init__(self) -> None:
         low, high, name = self.low, self.high, type(self).__name__
         if not (math.isfinite(low) and math.isfinite(high) and low < high):
-            raise ValueError(f"{name}({low}, {high}): the ends are finite numbers, the lower one first.")
+            raise InvalidValueError(f"{name}({low}, {high}): the ends are finite numbers, the lower one first.")
         if self.log and low <= 0:
-            raise ValueError(f"{name}({low}, {high}): orders of magnitude begin above 0.")
+            raise InvalidValueError(f"{name}({low}, {high}): orders of magnitude begin above 0.")
 
     def spread(self, points: int) -> tuple[Any, ...]:
         steps = (i / max(points - 1, 1) for i in range(points))
@@ -73,7 +75,7 @@ class _Integers(_Range):
     def __post_init__(self) -> None:
         super().__post_init__()
         if not all(isinstance(end, int) for end in (self.low, self.high)):
-            raise ValueError(f"{type(self).__name__}({self.low}, {self.high}): the ends are integers.")
+            raise InvalidValueError(f"{type(self).__name__}({self.low}, {self.high}): the ends are integers.")
 
     def at(self, u: float) -> int:
         return min(math.floor(self._between(self.low, self.high + 1, u)), int(self.high))
@@ -108,7 +110,7 @@ class OneOf(Distribution):
     def __post_init__(self) -> None:
         object.__setattr__(self, "values", tuple(self.values))
         if not self.values:
-            raise ValueError("OneOf() has no value to choose.")
+            raise InvalidValueError("OneOf() has no value to choose.")
 
     def at(self, u: float) -> Any:
         return self.values[int(u * len(self.values))]
@@ -139,7 +141,9 @@ class Space:
         """With a `OneOf` for each list. Errors: ValueError for what is neither a list nor a distribution."""
         for key, found in values.items():
             if not isinstance(found, Distribution | list | tuple):
-                raise ValueError(f"{key}: give a list of values, or a distribution such as LogUniform(0.001, 0.1).")
+                raise InvalidValueError(
+                    f"{key}: give a list of values, or a distribution such as LogUniform(0.001, 0.1)."
+                )
         return cls({key: v if isinstance(v, Distribution) else OneOf(tuple(v)) for key, v in values.items()})
 
     def values(self, number: int, shift: Sequence[float]) -> dict[str, Any]:

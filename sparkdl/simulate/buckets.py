@@ -6,12 +6,12 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Self
 
 import numpy as np
+from typing_extensions import Self
 
+from sparkdl._typing import Array
 from sparkdl.comm.compress import Compressor, Uncompressed
-from sparkdl.comm.transport.base import Array
 from sparkdl.simulate.collective import Collective, CollectiveStep
 from sparkdl.simulate.exchange import reduction_steps
 from sparkdl.simulate.setting import Setting, SimulatedMode

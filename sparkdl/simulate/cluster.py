@@ -7,8 +7,9 @@ from typing import Literal
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.cost import LinkCost
-from sparkdl.comm.transport.base import Array
+from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, NON_NEGATIVE, POSITIVE, UNIT, Interval, check_fields
 
 __all__ = ["ETHERNET", "Cluster", "Compute"]
@@ -61,7 +62,7 @@ class Compute:
     def __post_init__(self) -> None:
         check_fields(self)
         if self.distribution not in ("constant", "normal", "lognormal", "exponential"):
-            raise ValueError(
+            raise InvalidValueError(
                 f"Compute(distribution={self.distribution!r}): distribution must be constant, normal, lognormal or "
                 "exponential."
             )

@@ -10,13 +10,14 @@ from typing import Protocol
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.arena_allreduce import is_short
 from sparkdl.comm.collectives import SEGMENT_BYTES
 from sparkdl.comm.cost import COSTS, best_segment, shared_cost
 from sparkdl.comm.schedules import ALLREDUCE, HierarchicalSchedule
 from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, planned
 from sparkdl.comm.topology import Hosts
-from sparkdl.comm.transport.base import Array
+from sparkdl.errors import InvalidValueError
 from sparkdl.simulate.choice import CHOSEN, chosen
 from sparkdl.simulate.cluster import Cluster
 from sparkdl.simulate.lockstep import ROTATIONAL, LockstepRow, advance, lockstep_rows, rotated_rows
@@ -145,7 +146,7 @@ class Collective:
         found = ALLREDUCE | {"hierarchical": HierarchicalSchedule(hosts), "hierarchical_sliced": _sliced(hosts)}
         if self.algorithm not in found:
             known = ", ".join((*found, "shared", *CHOSEN))
-            raise ValueError(f"no allreduce algorithm is called {self.algorithm!r}; there are {known}")
+            raise InvalidValueError(f"no allreduce algorithm is called {self.algorithm!r}; there are {known}")
         schedule = found[self.algorithm]
         # A multiple of the ranks: their chunks are equal, which they are to one element anyway.
         count = -(-math.ceil(nbytes / ITEM) // size) * size

@@ -6,7 +6,7 @@ import heapq
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from sparkdl.comm.transport.base import Array
+from sparkdl._typing import Array
 from sparkdl.simulate.cluster import Cluster
 
 __all__ = ["SimulatedMessage", "deliver"]

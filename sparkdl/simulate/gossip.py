@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.gossip import Bipartite, Ring, Topology
 from sparkdl.comm.schedules import tree_broadcast
-from sparkdl.comm.transport.base import Array
 from sparkdl.fields import COUNT, NATURAL
 from sparkdl.simulate.collective import TimedSchedule
 from sparkdl.simulate.delivery import SimulatedMessage, deliver

@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.schedules import ring_schedule, segmented_ring_schedule
 from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, planned
-from sparkdl.comm.transport.base import Array
 from sparkdl.simulate.cluster import Cluster
 
 __all__ = ["ROTATIONAL", "LockstepRow", "advance", "lockstep_rows", "rotated_rows", "shift_row"]

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from sparkdl.comm.compress import Compressor, Uncompressed
+from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, NATURAL, NON_NEGATIVE, POSITIVE
 from sparkdl.simulate.buckets import BACKWARD, BucketedSum, fastest
 from sparkdl.simulate.collective import Collective
@@ -34,7 +35,9 @@ class SimulatedAllReduce(SimulatedMode):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.bucket_bytes is not None and not self.bucket_bytes >= 0:
-            raise ValueError(f"AllReduce(bucket_bytes={self.bucket_bytes!r}): it must be a number >= 0, or None.")
+            raise InvalidValueError(
+                f"AllReduce(bucket_bytes={self.bucket_bytes!r}): it must be a number >= 0, or None."
+            )
 
     def run(self, setting: Setting) -> SimulatedOutcome:
         if not isinstance(self.compressor, Uncompressed) or setting.cluster.workers == 1:

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.compress import Compressor, Uncompressed
-from sparkdl.comm.transport.base import Array
 from sparkdl.fields import COUNT, NATURAL
 from sparkdl.simulate.buckets import BACKWARD, BucketedSum, fastest
 from sparkdl.simulate.collective import Collective

@@ -11,8 +11,8 @@ from __future__ import annotations
 import heapq
 from collections.abc import Sequence
 
+from sparkdl._typing import Array
 from sparkdl.comm.schedules.base import Recv, ScheduleStep, Send
-from sparkdl.comm.transport.base import Array
 from sparkdl.simulate.cluster import Cluster
 
 __all__ = ["Ports", "finish_times"]

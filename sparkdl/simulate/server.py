@@ -9,8 +9,9 @@ from typing import Literal
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.compress import Compressor, Uncompressed
-from sparkdl.comm.transport.base import Array
+from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, NATURAL
 from sparkdl.simulate.exchange import message_bytes
 from sparkdl.simulate.setting import Setting, SimulatedMode, SimulatedOutcome
@@ -50,9 +51,11 @@ class SimulatedServers(SimulatedMode):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.consistency not in ("bsp", "ssp", "async"):
-            raise ValueError(f'ParameterServer(consistency={self.consistency!r}): it must be "bsp", "ssp" or "async".')
+            raise InvalidValueError(
+                f'ParameterServer(consistency={self.consistency!r}): it must be "bsp", "ssp" or "async".'
+            )
         if self.backup and self.consistency != "bsp":
-            raise ValueError(
+            raise InvalidValueError(
                 f"ParameterServer(backup={self.backup}): backup workers stand in for the slowest of a synchronous "
                 f'step. Take consistency "bsp", or none of them with {self.consistency!r}.'
             )

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.compress import Segment
-from sparkdl.comm.transport.base import Array
 from sparkdl.fields import check_fields
 from sparkdl.simulate.cluster import Cluster, Compute
 

@@ -7,19 +7,17 @@ import mmap
 import os
 import tempfile
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 from numpy.typing import DTypeLike
 
+from sparkdl._typing import Array
 from sparkdl.free_memory import free_bytes
 
 __all__ = ["mapped_zeros", "moved"]
 
 LARGE, SHARE = 1 << 28, 8  # an array of so many bytes goes to a file if it takes more than 1/SHARE of the free memory
 PIECE = 1 << 22  # entries that are copied at a time
-
-Array = np.ndarray[Any, np.dtype[Any]]
 
 
 def mapped_zeros(shape: Sequence[int], dtype: DTypeLike) -> Array:

@@ -9,6 +9,7 @@ import zlib
 from collections.abc import Mapping
 from typing import Any
 
+from sparkdl.errors import InvalidValueError
 from sparkdl.storage.files import Files
 
 __all__ = ["jsonable", "read_json", "read_sealed", "sealed", "write_json"]
@@ -32,20 +33,20 @@ def read_sealed(files: Files, path: str) -> dict[str, Any]:
     Errors: FileNotFoundError, NoFileError; ValueError for what is damaged, too large or no record.
     """
     if (size := files.size(path)) > MOST_BYTES:
-        raise ValueError(f"{path} is no record of this package: it has {size:,} bytes")
+        raise InvalidValueError(f"{path} is no record of this package: it has {size:,} bytes")
     data = files.read_bytes(path)
     seal = SEAL.search(data, max(0, len(data) - 64))
     if seal is not None and (found := zlib.crc32(data[: seal.start()])) != int(seal[1]):
-        raise ValueError(
+        raise InvalidValueError(
             f"{path} is damaged, or was changed by hand: its text has the checksum {found}, not {int(seal[1])}. "
             'If it was you, take the entry "crc32" out'
         )
     try:
         value = json.loads(data)
     except RecursionError as e:
-        raise ValueError(f"{path} is nested too deeply") from e
+        raise InvalidValueError(f"{path} is nested too deeply") from e
     if not isinstance(value, dict):
-        raise ValueError(f"{path} must hold a JSON object; it holds a {type(value).__name__}")
+        raise InvalidValueError(f"{path} must hold a JSON object; it holds a {type(value).__name__}")
     value.pop("crc32", None)
     return value
 

@@ -7,13 +7,13 @@ from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 from safetensors import SafetensorError
 from safetensors.numpy import load, save
 
-__all__ = ["check_seal", "pack", "seal", "under", "unpack"]
+from sparkdl._typing import Array
+from sparkdl.errors import InvalidValueError
 
-Array = npt.NDArray[Any]
+__all__ = ["check_seal", "pack", "seal", "under", "unpack"]
 
 
 def pack(tensors: Mapping[str, Array]) -> bytes:
@@ -27,7 +27,7 @@ def unpack(data: bytes) -> dict[str, Array]:
     try:
         tensors: dict[str, Array] = load(data)
     except SafetensorError as e:
-        raise ValueError(f"not the safetensors format ({e})") from e
+        raise InvalidValueError(f"not the safetensors format ({e})") from e
     return tensors
 
 
@@ -40,7 +40,7 @@ def check_seal(data: bytes, expected: Mapping[str, Any], name: str = "weights") 
     """Raise ValueError, saying what differs, where data is not what was sealed."""
     for what, value in seal(data).items():
         if value != expected[what]:
-            raise ValueError(f"the {name} are damaged: their {what} is {value}, not {expected[what]}")
+            raise InvalidValueError(f"the {name} are damaged: their {what} is {value}, not {expected[what]}")
 
 
 def under(prefix: str, tensors: Mapping[str, Array]) -> dict[str, Array]:

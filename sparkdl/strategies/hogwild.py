@@ -15,13 +15,13 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm import Transport, allgather, barrier, broadcast
 from sparkdl.distributed.context import BY_RANK, WorkerContext, WorkerSteps
 from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.distributed.reduce.reduction import reducer_for
 from sparkdl.distributed.worker.work_queue import AsyncSteps
 from sparkdl.errors import ConfigError
-from sparkdl.nn import Array
 from sparkdl.simulate import SimulatedMode, SimulatedSharedMemory
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.train import Part, Run, StepSums, StepVector, apply_update

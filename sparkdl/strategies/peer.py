@@ -24,7 +24,7 @@ from sparkdl.distributed.failure import Failure
 from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.distributed.state_parts import StateParts
 from sparkdl.distributed.worker.main import DriverAddress, WorkerJob, run_rank
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import NATURAL, check_fields
 from sparkdl.simulate import SimulatedMode
 from sparkdl.strategies.base import Strategy
@@ -64,7 +64,7 @@ class PeerStrategy(ABC):
     def __post_init__(self) -> None:
         check_fields(self)
         if self.few_slots not in ("error", "run", "tree_aggregate"):
-            raise ValueError(f'few_slots must be "error", "run" or "tree_aggregate"; got {self.few_slots!r}.')
+            raise InvalidValueError(f'few_slots must be "error", "run" or "tree_aggregate"; got {self.few_slots!r}.')
 
     @abstractmethod
     def steps(self, context: WorkerContext) -> WorkerSteps:

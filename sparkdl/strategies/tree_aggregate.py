@@ -16,11 +16,11 @@ from dataclasses import dataclass, field
 from statistics import median
 
 from sparkdl import simulate
+from sparkdl._typing import Array
 from sparkdl.backends.base import Backend, Pace, Remote, Shards, Slots
 from sparkdl.data import Handle, Placement
 from sparkdl.errors import ConfigError
 from sparkdl.fields import POSITIVE, Interval, check_fields
-from sparkdl.nn import Array
 from sparkdl.strategies.allreduce.deterministic_steps import roots_of_ranks
 from sparkdl.train import Loop, Part, Step, Steps, StepVector, Task, WorkingSet, apply_update, open_worker
 from sparkdl.train.deterministic.virtual_workers import who_computes

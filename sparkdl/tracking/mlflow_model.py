@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from sparkdl._typing import Array
 from sparkdl.api import TrainedModel, load
 from sparkdl.errors import ConfigError
-from sparkdl.nn import Array
 
 __all__ = ["MlflowModel", "experiment_of", "mlflow_client", "unusable", "upload_model"]
 

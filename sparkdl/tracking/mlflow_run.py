@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from sparkdl.api import TrainedModel
+from sparkdl.errors import InvalidValueError
 from sparkdl.tracking.background import Background
 from sparkdl.tracking.mlflow_model import experiment_of, mlflow_client, unusable, upload_model
 from sparkdl.tracking.trackers import Tracker
@@ -111,7 +112,9 @@ class MlflowRun(Tracker):
 
     def _known_run(self) -> str:
         if self.run_id is None:
-            raise ValueError("There is no run of MLflow yet. Pass this object to fit as one of its callbacks first.")
+            raise InvalidValueError(
+                "There is no run of MLflow yet. Pass this object to fit as one of its callbacks first."
+            )
         return self.run_id
 
     def _start(self, run: Run) -> None:

@@ -8,7 +8,7 @@ from functools import cached_property
 from typing import Literal
 
 from sparkdl.data import Augmentation, DataInfo, Plan
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import COUNT, POSITIVE, DefaultInt, Interval, check_fields, listening_at
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Model
@@ -56,11 +56,11 @@ class Training:
         check_fields(self)
         for name, known in (("dtype", ("float32", "float64")), ("on_nonfinite", ("error", "skip"))):
             if getattr(self, name) not in known:
-                raise ValueError(f"{name} must be one of {', '.join(known)}; got {getattr(self, name)!r}.")
+                raise InvalidValueError(f"{name} must be one of {', '.join(known)}; got {getattr(self, name)!r}.")
         try:
             listening_at(self.dashboard)
         except ValueError as e:
-            raise ValueError(f"dashboard must be {e}.") from None
+            raise InvalidValueError(f"dashboard must be {e}.") from None
 
 
 @dataclass(frozen=True)

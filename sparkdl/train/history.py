@@ -9,6 +9,7 @@ import math
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
+from sparkdl.errors import InvalidValueError, MissingDependencyError
 from sparkdl.storage.records import jsonable
 
 if TYPE_CHECKING:
@@ -106,10 +107,10 @@ class History:
         try:
             from matplotlib import pyplot
         except ImportError as e:
-            raise ImportError("History.plot needs matplotlib: pip install 'sparkdl-train[plot]'.") from e
+            raise MissingDependencyError("History.plot needs matplotlib: pip install 'sparkdl-train[plot]'.") from e
         panels = self._panels()
         if not panels:
-            raise ValueError("There is nothing to plot: this history holds no epoch with a loss or a metric.")
+            raise InvalidValueError("There is nothing to plot: this history holds no epoch with a loss or a metric.")
         rows = math.ceil(len(panels) / 3)
         columns = math.ceil(len(panels) / rows)
         fig, axes = pyplot.subplots(

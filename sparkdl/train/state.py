@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl.nn import Array
+from sparkdl._typing import Array
 from sparkdl.storage.mapped import moved
 from sparkdl.storage.tensors import under
 from sparkdl.train.history import History

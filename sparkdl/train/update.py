@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.errors import TrainingError
-from sparkdl.nn import Array
 from sparkdl.nn.layout import Segment
 from sparkdl.optim.clip import norm
 from sparkdl.train.config import Task

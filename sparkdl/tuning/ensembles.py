@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from sparkdl._typing import Shape
 from sparkdl.api.model import TrainedModel
 from sparkdl.data import DataInfo
 from sparkdl.errors import ConfigError
@@ -22,7 +23,6 @@ from sparkdl.nn import (
     Reduce,
     Reshape,
     Sequential,
-    Shape,
     Softmax,
     Standardized,
     plain_loss,

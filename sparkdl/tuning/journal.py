@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from sparkdl.config.settings import differences
-from sparkdl.errors import ConfigError, ModelFormatError
+from sparkdl.errors import ConfigError, InvalidValueError, ModelFormatError
 from sparkdl.samplers import Trial
 from sparkdl.storage.files import Files
 from sparkdl.storage.folders import publish_folder
@@ -106,7 +106,7 @@ class Journal:
         try:
             found = read_sealed(self._files, path)
             if found["format_version"] > FORMAT_VERSION:
-                raise ValueError(f"a newer version wrote it, in format {found['format_version']}")
+                raise InvalidValueError(f"a newer version wrote it, in format {found['format_version']}")
             records = [TrialRecord.from_json(record) for record in found["records"]]
         except FileNotFoundError:
             return []

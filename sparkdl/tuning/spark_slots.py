@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.backends import LocalBackend
 from sparkdl.backends.spark.base import AnySparkBackend
 from sparkdl.backends.spark.errors import own_error
@@ -20,7 +21,6 @@ from sparkdl.data import DataSpec, Handle, LocalShards, Piece
 from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS
 from sparkdl.data.spark.materialize import SparkShards, freeze_modules, scratch_folder
 from sparkdl.errors import TrainingError
-from sparkdl.nn import Array
 from sparkdl.storage.files import aside
 from sparkdl.tuning.slots import GRACE_S
 from sparkdl.tuning.spools import Spools

@@ -11,13 +11,13 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from sparkdl._typing import Array
 from sparkdl.api.training.fit import train_task
 from sparkdl.api.training.resume import Start
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import Placement
 from sparkdl.data.spark.materialize import scratch_folder
 from sparkdl.errors import SparkdlError, TrainingError
-from sparkdl.nn import Array
 from sparkdl.storage.files import LocalFiles
 from sparkdl.strategies import Strategy, placement_for
 from sparkdl.train import BestModel, Callback, Checkpoints, Run, Task

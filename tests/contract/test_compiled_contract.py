@@ -7,8 +7,9 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
+from sparkdl._typing import Array
 from sparkdl.compiled import compiling
-from sparkdl.nn import Array, Ctx, Layout, ParamSpec, Zeros
+from sparkdl.nn import Ctx, Layout, ParamSpec, Zeros
 from tests.catalogue import LAYERS, LOSSES, OPTIMIZERS, LayerCase, LossCase, OptimizerCase
 from tests.support.case_groups import within
 

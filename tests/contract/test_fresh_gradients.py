@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
-from sparkdl.nn import Array, Ctx, Layout, ParamSpec
+from sparkdl._typing import Array
+from sparkdl.nn import Ctx, Layout, ParamSpec
 from sparkdl.nn.gradients import add, add_product, fresh, place, zero_untouched
 from tests.catalogue import LAYERS, LayerCase
 

@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
-from sparkdl.nn import Array, BatchNorm, Ctx, Layout
+from sparkdl._typing import Array
+from sparkdl.nn import BatchNorm, Ctx, Layout
 from sparkdl.nn.codec import decode_layer, encode
 from tests.catalogue import LAYERS, LayerCase
 from tests.support.case_groups import within

@@ -8,7 +8,8 @@ import pickle
 import numpy as np
 import pytest
 
-from sparkdl.nn import Array, Standardized
+from sparkdl._typing import Array
+from sparkdl.nn import Standardized
 from sparkdl.nn.codec import decode_loss, encode
 from tests.catalogue import LOSSES, LossCase
 

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sparkdl.nn import Array
+from sparkdl._typing import Array
 from sparkdl.train import metrics as package
 from sparkdl.train.metrics import METRICS as REGISTRY
 from sparkdl.train.metrics import Metric, MetricSet, decode_metric, encode_metric

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
-from sparkdl.nn.layer import Array
+from sparkdl._typing import Array
 from sparkdl.optim import LARS, SGD, AdaGrad, ElementwiseRule, Optimizer, State
 from sparkdl.optim import OPTIMIZERS as REGISTRY
 from tests.catalogue import OPTIMIZERS, OptimizerCase

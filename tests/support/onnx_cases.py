@@ -12,7 +12,8 @@ import numpy as np
 import onnx
 from onnx import numpy_helper
 
-from sparkdl.nn import Array, Ctx, Layout
+from sparkdl._typing import Array
+from sparkdl.nn import Ctx, Layout
 from sparkdl.nn.onnx import Imported, from_onnx
 from sparkdl.nn.onnx.read import TAKERS
 

@@ -9,7 +9,7 @@ import numpy as np
 import onnxruntime
 from onnx import TensorProto, helper, numpy_helper
 
-from sparkdl.nn import Array
+from sparkdl._typing import Array
 
 __all__ = ["Foreign", "close", "onnx_outputs"]
 

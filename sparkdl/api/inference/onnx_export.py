@@ -7,17 +7,16 @@ from typing import Any, cast
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
 from sparkdl.data import DataInfo, Number, Preprocess, TableEncoder
 from sparkdl.data.tabular.column_types import Time
 from sparkdl.data.tabular.features import CategoryFeature, Feature, NumberFeature, StepsFeature
 from sparkdl.data.tabular.vocabulary import FIRST, MISSING, UNSEEN
 from sparkdl.nn import (
-    Array,
     BinaryCrossEntropy,
     Loss,
     MemberMean,
     Model,
-    Shape,
     SoftmaxCrossEntropy,
     Standardized,
     for_inference,

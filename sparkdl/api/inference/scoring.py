@@ -15,13 +15,14 @@ from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
+from sparkdl._typing import Array
 from sparkdl.api.inference.arrow_function import arrow_function
 from sparkdl.backends.spark.broadcast import SharedValue, share_once
 from sparkdl.data import DataInfo, packed_rows, resolve
 from sparkdl.data.spark.columns import Groups, grouped, restored
 from sparkdl.data.spark.materialize import freeze_modules, packing_of
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.nn import Array, Model, for_inference
+from sparkdl.nn import Model, for_inference
 from sparkdl.train.step.allocator import USUAL, hold
 from sparkdl.train.step.threads import Threads, cores
 

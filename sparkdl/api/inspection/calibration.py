@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.evaluate import figures, over_rows
-from sparkdl.errors import ConfigError
-from sparkdl.nn import Array, Shape
+from sparkdl.errors import ConfigError, InvalidValueError, MissingDependencyError
 from sparkdl.train import Metric, MetricSet
 from sparkdl.train.metrics.base import ratio
 
@@ -70,7 +70,7 @@ class Calibration:
         table = []
         for value in values:
             if not 0 <= value <= 1:
-                raise ValueError(f"A threshold is a probability in [0, 1]; got {value}.")
+                raise InvalidValueError(f"A threshold is a probability in [0, 1]; got {value}.")
             at = round(value * BINS)
             wrong, right = others[at:].sum(), ours[at:].sum()
             f1 = ratio(2 * right, wrong + right + ours.sum())
@@ -106,7 +106,7 @@ class Calibration:
         try:
             from matplotlib import pyplot
         except ImportError as e:
-            raise ImportError("Calibration.plot needs matplotlib: pip install 'sparkdl-train[plot]'.") from e
+            raise MissingDependencyError("Calibration.plot needs matplotlib: pip install 'sparkdl-train[plot]'.") from e
         fig, (left, right) = pyplot.subplots(1, 2, figsize=(9, 4), layout="constrained")
         levels, table = self.curve(), self.thresholds(np.linspace(0, 1, 101).tolist())
         left.plot([0, 1], [0, 1], color="tab:gray", lw=1, ls="--")
@@ -154,7 +154,7 @@ class _Histogram(Metric):
 
     def size(self, out_shape: Shape) -> int:
         if tuple(out_shape) not in ((1,), (2,)):
-            raise ValueError(f"Predictions here have shape {tuple(out_shape)}.")
+            raise InvalidValueError(f"Predictions here have shape {tuple(out_shape)}.")
         return 3 * BINS
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:

@@ -13,13 +13,13 @@ import numpy as np
 import pyarrow as pa
 from pyspark.sql import DataFrame
 
+from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.sources import arrow_rows
 from sparkdl.data import read_path, resolve
 from sparkdl.data.shards.pack import labelled_rows
 from sparkdl.data.spark.columns import bundled, restored
 from sparkdl.errors import DataError
-from sparkdl.nn import Array
 
 __all__ = ["judged", "sampled"]
 

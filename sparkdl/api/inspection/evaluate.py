@@ -8,11 +8,11 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.sources import spooled
 from sparkdl.backends.base import Remote
 from sparkdl.data import Handle, ShardReader
-from sparkdl.nn import Array
 from sparkdl.strategies.tree_aggregate import tree_depth
 from sparkdl.train import MetricSet, Part
 

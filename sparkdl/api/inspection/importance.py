@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.evaluate import Batches, over_rows
 from sparkdl.data import DataInfo
-from sparkdl.errors import ConfigError, DataError
+from sparkdl.errors import ConfigError, DataError, MissingDependencyError
 from sparkdl.inputs import Inputs
-from sparkdl.nn import Array
 from sparkdl.train import Metric, MetricSet
 from sparkdl.train.callbacks.monitor import direction
 from sparkdl.train.metrics import LogLoss, MeanSquaredError
@@ -61,7 +61,7 @@ class Importance:
         try:
             from matplotlib import pyplot
         except ImportError as e:
-            raise ImportError("Importance.plot needs matplotlib: pip install 'sparkdl-train[plot]'.") from e
+            raise MissingDependencyError("Importance.plot needs matplotlib: pip install 'sparkdl-train[plot]'.") from e
         names, means, spreads = zip(*self.rows()[:most], strict=True)
         fig, ax = pyplot.subplots(figsize=(6.4, 1.2 + 0.25 * len(names)), layout="constrained")
         ax.barh(names, means, xerr=spreads, color="tab:blue", ecolor="tab:gray")

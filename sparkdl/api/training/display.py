@@ -6,7 +6,8 @@ import threading
 from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import Self
+
+from typing_extensions import Self
 
 from sparkdl.dashboard.board import board
 from sparkdl.dashboard.collector import Collector

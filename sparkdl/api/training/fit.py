@@ -25,6 +25,7 @@ from sparkdl.compiled.blas import multiplying_alone
 from sparkdl.config import ModelConfig
 from sparkdl.config.settings import settings_of
 from sparkdl.data import DataSpec
+from sparkdl.errors import InvalidTypeError
 from sparkdl.nn import Layer, Loss
 from sparkdl.optim import Optimizer, Schedule
 from sparkdl.strategies import Auto, Strategy, placement_for
@@ -48,7 +49,7 @@ def with_directions(homes: Mapping[str, str]) -> Callable[[Callable[P, R]], Call
         def checked(*args: P.args, **kwargs: P.kwargs) -> R:
             for name in kwargs:
                 if name not in known and name in homes:
-                    raise TypeError(f"{call.__name__}() has no argument {name!r}. Write {homes[name]}.")
+                    raise InvalidTypeError(f"{call.__name__}() has no argument {name!r}. Write {homes[name]}.")
             return call(*args, **kwargs)
 
         return checked

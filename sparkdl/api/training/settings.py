@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
+from sparkdl._typing import Shape
 from sparkdl.api.training.presets import RECIPES, Choices, TabularRecipe, recipe_for
 from sparkdl.config import SCHEMA, ModelConfig, Where, changed
 from sparkdl.config.changes import SECTIONS
@@ -16,18 +17,7 @@ from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
-from sparkdl.nn import (
-    MSE,
-    Graph,
-    Layer,
-    Loss,
-    Model,
-    Sequential,
-    Shape,
-    TableEmbedding,
-    gives_any_value,
-    standardized,
-)
+from sparkdl.nn import MSE, Graph, Layer, Loss, Model, Sequential, TableEmbedding, gives_any_value, standardized
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import AdamW, Cosine, Optimizer, Schedule, WarmUp
 from sparkdl.train import Callback, Metric, MetricSet, Task, Training, default_metrics

@@ -15,6 +15,8 @@ from typing import Any
 import numpy as np
 from pyspark import cloudpickle
 
+from sparkdl.errors import InvalidValueError
+
 __all__ = ["content", "from_bytes", "from_file", "to_bytes"]
 
 MAGIC = b"sparkdl\x01"
@@ -50,7 +52,7 @@ def from_file(path: str) -> Any:
         memory = mmap.mmap(f.fileno(), 0, access=mmap.ACCESS_COPY)
     start = memory.find(MAGIC, 0, ALIGNED)
     if start < 0:
-        raise ValueError(f"{path} holds no value of this package.")
+        raise InvalidValueError(f"{path} holds no value of this package.")
     return from_bytes(memoryview(memory)[start:])
 
 

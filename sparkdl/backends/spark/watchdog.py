@@ -14,11 +14,12 @@ import uuid
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from types import TracebackType
-from typing import Protocol, Self
+from typing import Protocol
 from weakref import WeakSet
 
 from py4j.protocol import Py4JError
 from pyspark import SparkContext
+from typing_extensions import Self
 
 from sparkdl.backends.base import Pace
 from sparkdl.backends.spark.classic.jobs import Jobs, add_tag

@@ -9,8 +9,9 @@ from typing import Any, ClassVar, Literal, Protocol
 import numpy as np
 from numpy.typing import DTypeLike
 
+from sparkdl._typing import Array
 from sparkdl.comm.compress.memory import CompressorState, Memory
-from sparkdl.comm.transport.base import Array
+from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_fields
 
 __all__ = ["Compressor", "Route", "Segment", "SumRanks", "Summable", "finite", "poison", "poisoned"]
@@ -82,7 +83,9 @@ class Compressor(ABC):
         """
         dtype = np.dtype(dtype)
         if dtype not in (np.float32, np.float64):
-            raise ValueError(f"{type(self).__name__} compresses float32 and float64; got {dtype}. Convert the vector.")
+            raise InvalidValueError(
+                f"{type(self).__name__} compresses float32 and float64; got {dtype}. Convert the vector."
+            )
         return self.slots(size, dtype, segments) | self.memory.init(size, dtype)
 
     def encode(self, vec: Array, state: CompressorState, rng: np.random.Generator) -> Array:

@@ -9,10 +9,10 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment
 from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Forgetful, Memory
 from sparkdl.comm.compress.packing import as_rows, join, take
-from sparkdl.comm.transport.base import Array
 from sparkdl.fields import COUNT
 
 __all__ = ["BFloat16", "Float16", "Int8", "Uncompressed"]

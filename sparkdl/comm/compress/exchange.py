@@ -8,12 +8,13 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.chooser import AllReducer
 from sparkdl.comm.collectives import allgather, allgatherv, allreduce
 from sparkdl.comm.compress.base import Compressor, Summable, SumRanks, finite, poisoned
 from sparkdl.comm.compress.memory import CompressorState
 from sparkdl.comm.schedules import cuts
-from sparkdl.comm.transport.base import Array, Transport
+from sparkdl.comm.transport.base import Transport
 from sparkdl.comm.transport.metered import Metered
 
 __all__ = ["Traffic", "compressed_allreduce", "generator_for"]

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.comm.transport.base import Array
+from sparkdl._typing import Array
 
 __all__ = ["CompressorState", "ErrorFeedback", "Forgetful", "Memory", "MomentumResidual"]
 

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import DTypeLike
 
-from sparkdl.comm.transport.base import Array
+from sparkdl._typing import Array
 
 __all__ = ["as_rows", "join", "pack_codes", "packed_bytes", "take", "unpack_codes"]
 

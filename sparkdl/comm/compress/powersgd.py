@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Segment, Summable, SumRanks, finite, poison
 from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Memory
 from sparkdl.comm.compress.packing import join, take
-from sparkdl.comm.transport.base import Array
 from sparkdl.fields import COUNT
 
 __all__ = ["PowerSGD"]

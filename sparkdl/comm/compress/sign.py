@@ -8,10 +8,11 @@ from typing import Any, ClassVar, Literal
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment
 from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Memory
 from sparkdl.comm.compress.packing import as_rows, join, take
-from sparkdl.comm.transport.base import Array
+from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT
 
 __all__ = ["OneBit"]
@@ -32,7 +33,7 @@ class OneBit(Compressor):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.scale not in ("two_means", "mean_abs"):
-            raise ValueError(f'OneBit(scale={self.scale!r}): scale must be "two_means" or "mean_abs".')
+            raise InvalidValueError(f'OneBit(scale={self.scale!r}): scale must be "two_means" or "mean_abs".')
 
     @property
     def memory(self) -> Memory:

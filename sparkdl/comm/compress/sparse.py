@@ -9,10 +9,10 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment, Summable, SumRanks, finite, poison
 from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Forgetful, Memory, MomentumResidual
 from sparkdl.comm.compress.packing import join, take
-from sparkdl.comm.transport.base import Array
 from sparkdl.fields import FRACTION, POSITIVE, UNIT, Interval
 
 __all__ = ["DGC", "RandomK", "Threshold", "TopK"]

@@ -9,10 +9,11 @@ from typing import Any, ClassVar, Literal
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment
 from sparkdl.comm.compress.memory import CompressorState, Forgetful, Memory
 from sparkdl.comm.compress.packing import as_rows, join, pack_codes, packed_bytes, take, unpack_codes
-from sparkdl.comm.transport.base import Array
+from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, NON_NEGATIVE, Interval
 
 __all__ = ["QSGD", "TernGrad"]
@@ -35,7 +36,7 @@ class QSGD(Compressor):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.norm not in ("max", "l2"):
-            raise ValueError(f'QSGD(norm={self.norm!r}): norm must be "max" or "l2".')
+            raise InvalidValueError(f'QSGD(norm={self.norm!r}): norm must be "max" or "l2".')
 
     @property
     def memory(self) -> Memory:

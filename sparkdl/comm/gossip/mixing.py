@@ -7,12 +7,14 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.collectives import allreduce
 from sparkdl.comm.compress import Compressor, CompressorState, Segment, Traffic, generator_for
 from sparkdl.comm.gossip.base import Topology
 from sparkdl.comm.gossip.weights import mixing_weights
-from sparkdl.comm.transport.base import Array, Transport, reduce_into
+from sparkdl.comm.transport.base import Transport, reduce_into
 from sparkdl.comm.transport.metered import Metered
+from sparkdl.errors import InvalidValueError
 
 __all__ = ["compressed_mix", "compressed_mix_init", "consensus_distance", "mix", "push_sum_mix"]
 
@@ -96,7 +98,7 @@ def compressed_mix(
     (CHOCO; Koloskova et al. 2019, arXiv:1902.00340.) Errors: ValueError where the graph changes from step to step.
     """
     if not topology.static:
-        raise ValueError(f"compressed gossip needs the same neighbours in every step; {topology} changes them")
+        raise InvalidValueError(f"compressed gossip needs the same neighbours in every step; {topology} changes them")
     meter, (targets, sources) = Metered(t), topology(step, t.rank, t.size)
     own, weights = mixing_weights(topology, step, t.rank, t.size)
     rng = generator_for(compressor, seed, step, t.rank)

@@ -18,7 +18,8 @@ from math import inf
 
 import numpy as np
 
-from sparkdl.comm.transport.base import Array, Transport
+from sparkdl._typing import Array
+from sparkdl.comm.transport.base import Transport
 from sparkdl.fields import Interval, check_fields
 
 __all__ = ["Bipartite", "answer", "ask", "stop_asking"]

@@ -10,6 +10,7 @@ from typing import ClassVar, Literal
 import numpy as np
 
 from sparkdl.comm.gossip.base import Neighbours, Topology, directed, undirected
+from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, Interval
 
 __all__ = [
@@ -37,7 +38,7 @@ class Ring(Topology):
 
     def __post_init__(self) -> None:
         if self.direction not in ("both", "left", "right"):
-            raise ValueError(f'Ring(direction={self.direction!r}): direction must be "both", "left" or "right".')
+            raise InvalidValueError(f'Ring(direction={self.direction!r}): direction must be "both", "left" or "right".')
 
     def __call__(self, step: int, rank: int, size: int) -> Neighbours:
         right, left = (rank + 1) % size, (rank - 1) % size

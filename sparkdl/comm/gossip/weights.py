@@ -7,9 +7,11 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.collectives import allgatherv
 from sparkdl.comm.gossip.base import Topology
-from sparkdl.comm.transport.base import Array, Transport
+from sparkdl.comm.transport.base import Transport
+from sparkdl.errors import InvalidValueError
 
 __all__ = [
     "WeightRule",
@@ -72,24 +74,26 @@ def check_topology(topology: Topology, size: int, steps: Iterable[int] = (0,), r
         for rank, (targets, sources) in enumerate(neighbours):
             for peers in (targets, sources):
                 if len(peers) != len({*peers} - {rank}) or not {*peers} <= set(range(size)):
-                    raise ValueError(f"{where}: the neighbours {peers} of rank {rank} must be other ranks, each once")
+                    raise InvalidValueError(
+                        f"{where}: the neighbours {peers} of rank {rank} must be other ranks, each once"
+                    )
             for target in targets:
                 if rank not in neighbours[target].sources:
-                    raise ValueError(f"{where}: rank {rank} sends to rank {target}, which does not expect it")
+                    raise InvalidValueError(f"{where}: rank {rank} sends to rank {target}, which does not expect it")
             for source in sources:
                 if rank not in neighbours[source].targets:
-                    raise ValueError(f"{where}: rank {rank} expects rank {source}, which does not send to it")
+                    raise InvalidValueError(f"{where}: rank {rank} expects rank {source}, which does not send to it")
         matrix = mixing_matrix(topology, size, step, rule)
         for axis, sums in enumerate((matrix.sum(axis=1), matrix.sum(axis=0))):
             wrong = np.flatnonzero(np.abs(sums - 1) > 1e-12)
             if wrong.size and (axis or rule == "metropolis"):
                 rank, kind = wrong[0], ("row", "column")[axis]
-                raise ValueError(
+                raise InvalidValueError(
                     f"{where}, {rule} weights: the {kind} of rank {rank} sums to {sums[rank]:.6g}, not 1. "
                     "Use push-sum for a graph that is not balanced."
                 )
         if (matrix < -1e-15).any():
-            raise ValueError(f"{where}, {rule} weights: some are negative")
+            raise InvalidValueError(f"{where}, {rule} weights: some are negative")
 
 
 def check_agreement(t: Transport, topology: Topology, step: int, tag: int = 0) -> None:
@@ -101,7 +105,7 @@ def check_agreement(t: Transport, topology: Topology, step: int, tag: int = 0) -
     found = allgatherv(t, np.array(here.targets, np.int64), tag)
     senders = {rank for rank, targets in enumerate(found) if t.rank in targets}
     if senders != {*here.sources}:
-        raise ValueError(
+        raise InvalidValueError(
             f"rank {t.rank}, step {step}: {topology} expects messages from {sorted(here.sources)}, but "
             f"{sorted(senders)} mean to send. All ranks must have the same topology and seed."
         )

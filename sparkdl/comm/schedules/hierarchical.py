@@ -10,6 +10,7 @@ from sparkdl.comm.schedules.halving import rabenseifner_schedule
 from sparkdl.comm.schedules.ring import RingAllgather, RingReduceScatter
 from sparkdl.comm.schedules.tree import tree_broadcast, tree_reduce
 from sparkdl.comm.topology import Hosts
+from sparkdl.errors import InvalidValueError
 
 __all__ = ["HierarchicalSchedule"]
 
@@ -30,14 +31,14 @@ class HierarchicalSchedule:
     def __post_init__(self) -> None:
         if not 1 <= self.leaders <= self.hosts.leaders:
             most = self.hosts.leaders
-            raise ValueError(
+            raise InvalidValueError(
                 f"leaders must lie between 1 and {most}, the ranks of the smallest host; got {self.leaders}"
             )
 
     def __call__(self, rank: int, size: int, count: int, segment: int, /) -> Iterator[ScheduleStep]:
         """The steps of `rank`."""
         if size != len(self.hosts.groups):
-            raise ValueError(f"the hosts of {len(self.hosts.groups)} ranks were given; the group has {size}")
+            raise InvalidValueError(f"the hosts of {len(self.hosts.groups)} ranks were given; the group has {size}")
         host = self.hosts.host_of(rank)
         bounds = cuts(count, self.leaders)
         gather: CollectiveSchedule = tree_reduce

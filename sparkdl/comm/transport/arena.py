@@ -18,8 +18,9 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.topology import Hosts
-from sparkdl.comm.transport.basics import Array, CommError
+from sparkdl.comm.transport.basics import CommError
 from sparkdl.comm.transport.channel import Unexpected
 from sparkdl.comm.transport.frames import HEADER_BYTES, Header
 

@@ -19,6 +19,8 @@ import struct
 from collections.abc import Callable, Generator
 from typing import NamedTuple, TypeVar
 
+from sparkdl.errors import InvalidValueError
+
 __all__ = ["AUTHENTICATED", "ConnectionId", "Frames", "Identity", "Refused", "client_handshake", "server_handshake"]
 
 T = TypeVar("T")
@@ -57,9 +59,9 @@ class Identity(NamedTuple):
     @classmethod
     def of(cls, rank: int, size: int, job_id: str, attempt: int, secret: bytes) -> Identity:
         if not 0 <= rank < size:
-            raise ValueError(f"rank must lie in 0..{size - 1}; got {rank}")
+            raise InvalidValueError(f"rank must lie in 0..{size - 1}; got {rank}")
         if len(secret) < MIN_SECRET_BYTES:
-            raise ValueError(f"the secret must have at least {MIN_SECRET_BYTES} bytes; got {len(secret)}")
+            raise InvalidValueError(f"the secret must have at least {MIN_SECRET_BYTES} bytes; got {len(secret)}")
         return cls(rank, size, hashlib.sha256(job_id.encode()).digest(), attempt, secret)
 
     def proof(self, role: bytes, transcript: bytes) -> bytes:

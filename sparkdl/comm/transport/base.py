@@ -5,14 +5,15 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from types import TracebackType
-from typing import Protocol, Self
+from typing import Protocol
 
 import numpy as np
+from typing_extensions import Self
 
+from sparkdl._typing import Array
 from sparkdl.comm.transport.arena import Arena
 from sparkdl.comm.transport.basics import (
     NO_DATA,
-    Array,
     CommError,
     MessageMismatch,
     Op,

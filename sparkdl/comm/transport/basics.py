@@ -6,6 +6,7 @@ from typing import Any, Literal
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.errors import SparkdlError
 
 __all__ = [
@@ -20,7 +21,6 @@ __all__ = [
     "RendezvousError",
 ]
 
-Array = np.ndarray[Any, np.dtype[Any]]
 Op = Literal["sum", "max"]
 
 NO_DATA: Array = np.empty(0, np.uint8)

@@ -6,7 +6,8 @@ import select
 from abc import ABC, abstractmethod
 from typing import Protocol
 
-from sparkdl.comm.transport.basics import Array, Op
+from sparkdl._typing import Array
+from sparkdl.comm.transport.basics import Op
 from sparkdl.comm.transport.frames import FrameError, Header
 
 __all__ = ["Channel", "ChannelClosed", "Transfer", "Unexpected"]

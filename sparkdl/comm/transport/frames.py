@@ -8,7 +8,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl.comm.transport.basics import Array
+from sparkdl._typing import Array
+from sparkdl.errors import InvalidValueError
 
 __all__ = [
     "DTYPES",
@@ -68,15 +69,15 @@ class Header(NamedTuple):
 def check_buffer(rank: int, size: int, peer: int, buf: Array, *, write: bool) -> None:
     """Raise ValueError unless peer is another rank and buf one that a transport carries, or writes into."""
     if not 0 <= peer < size or peer == rank:
-        raise ValueError(f"peer must be another rank of 0..{size - 1}; rank {rank} named {peer}")
+        raise InvalidValueError(f"peer must be another rank of 0..{size - 1}; rank {rank} named {peer}")
     if buf.dtype not in _CODES or buf.ndim != 1 or not buf.flags.c_contiguous:
         names = ", ".join(map(str, DTYPES))
-        raise ValueError(
+        raise InvalidValueError(
             f"a message is a contiguous one-dimensional array of {names}; got {buf.dtype} of shape {buf.shape}, "
             f"strides {buf.strides}. Use np.ascontiguousarray(x).ravel()?"
         )
     if write and not buf.flags.writeable:
-        raise ValueError("cannot receive into a read-only array; receive into a copy of it")
+        raise InvalidValueError("cannot receive into a read-only array; receive into a copy of it")
 
 
 def operation_text(verb: str, peer: int, tag: int, buf: Array) -> str:

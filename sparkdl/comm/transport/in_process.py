@@ -11,9 +11,9 @@ from typing import NamedTuple, TypeVar
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.transport.base import (
     NO_DATA,
-    Array,
     CommError,
     MessageMismatch,
     Op,

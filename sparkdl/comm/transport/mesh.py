@@ -10,10 +10,10 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from sparkdl._typing import Array
 from sparkdl.comm.transport.arena import Arena, Arrival
 from sparkdl.comm.transport.base import (
     NO_DATA,
-    Array,
     CommError,
     MessageMismatch,
     Op,
@@ -29,6 +29,7 @@ from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.shared_memory import SharedMemoryChannel
 from sparkdl.comm.transport.stream import Stream
 from sparkdl.comm.transport.wake_event import WakeEvent
+from sparkdl.errors import InvalidValueError
 
 __all__ = ["Mesh"]
 
@@ -139,7 +140,9 @@ class Mesh(Transport):
         self._check_whole()
         check_buffer(self.rank, self.size, peer, buf, write=verb != "isend")
         if peer not in self._channels:
-            raise ValueError(f"rank {self.rank} is not connected with rank {peer}; name it among connect(peers=...)")
+            raise InvalidValueError(
+                f"rank {self.rank} is not connected with rank {peer}; name it among connect(peers=...)"
+            )
         wait = _Wait(verb, peer, tag, buf)
         self._check_health(wait)
         return wait

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from sparkdl._typing import Array
 from sparkdl.comm.transport.arena import Arena
-from sparkdl.comm.transport.base import Array, Op, Pending, Transport
+from sparkdl.comm.transport.base import Op, Pending, Transport
 
 __all__ = ["Metered"]
 

@@ -17,7 +17,8 @@ from contextlib import suppress
 
 import numpy as np
 
-from sparkdl.comm.transport.base import Array, Op, reduce_into
+from sparkdl._typing import Array
+from sparkdl.comm.transport.base import Op, reduce_into
 from sparkdl.comm.transport.channel import Channel, ChannelClosed, Transfer, Unexpected
 from sparkdl.comm.transport.frames import HEADER_BYTES, Header
 from sparkdl.comm.transport.wake_event import set_event

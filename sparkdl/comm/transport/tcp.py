@@ -13,7 +13,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from sparkdl.comm.transport.base import Array, Op, reduce_into
+from sparkdl._typing import Array
+from sparkdl.comm.transport.base import Op, reduce_into
 from sparkdl.comm.transport.channel import Channel, ChannelClosed, Transfer, Unexpected
 from sparkdl.comm.transport.frames import HEADER_BYTES, Header
 from sparkdl.comm.transport.stream import Stream

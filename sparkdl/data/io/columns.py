@@ -10,10 +10,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl._typing import Array
 from sparkdl.data.io.arrow import is_image, is_list, is_text
 from sparkdl.data.schema import Field
 from sparkdl.data.shards.records import record
-from sparkdl.data.stats.invalid_rows import Array, Findings
+from sparkdl.data.stats.invalid_rows import Findings
 from sparkdl.data.vision.decode import decode, unpack_image
 from sparkdl.errors import DataError
 

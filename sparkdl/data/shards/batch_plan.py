@@ -10,15 +10,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.errors import ConfigError, DataError
 
 __all__ = ["Array", "Plan"]
 
-Array = np.ndarray[Any, np.dtype[Any]]
 MAX_STRATA = 256
 SHUFFLE = 2  # purpose of a generator in (seed, purpose, epoch, stratum)
 

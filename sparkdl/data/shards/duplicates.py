@@ -7,11 +7,11 @@ from collections.abc import Iterator
 import numpy as np
 import pyarrow as pa
 
+from sparkdl._typing import Array
 from sparkdl.data.schema import Packing
 from sparkdl.data.shards.hashing import in_validation
 from sparkdl.data.shards.shard import stored_columns
 from sparkdl.data.stats.dataset import Stats, TrainingRows
-from sparkdl.data.stats.invalid_rows import Array
 
 __all__ = ["EqualRows", "Occurrences"]
 

@@ -8,8 +8,8 @@ from hashlib import blake2b
 import numpy as np
 import pyarrow as pa
 
+from sparkdl._typing import Array
 from sparkdl.data.io.columns import numbers
-from sparkdl.data.stats.invalid_rows import Array
 
 __all__ = ["KEY_BITS", "combine", "hash_column", "hash_rows", "in_validation", "keyed", "mix64", "owner"]
 

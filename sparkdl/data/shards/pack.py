@@ -10,13 +10,14 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl._typing import Array
 from sparkdl.data.io.columns import column, matrix, nulls, numeric, scalar
 from sparkdl.data.schema import Field, Packing
 from sparkdl.data.shards.hashing import combine, hash_column, hash_rows, in_validation, keyed
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import Rows, stored_rows
 from sparkdl.data.stats.dataset import Stats, TrainingRows, complaint
-from sparkdl.data.stats.invalid_rows import Array, Findings
+from sparkdl.data.stats.invalid_rows import Findings
 from sparkdl.data.tabular.entries import as_columns
 from sparkdl.data.tabular.records import Coded, records
 from sparkdl.errors import DataError

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.data.shards.hashing import owner
+from sparkdl.errors import InvalidValueError
 
 __all__ = ["Placement"]
-
-Array = np.ndarray[Any, np.dtype[Any]]
 
 
 @dataclass(frozen=True)
@@ -29,7 +28,7 @@ class Placement:
     def __post_init__(self) -> None:
         found = sorted(part for part in self.parts if part is not None)
         if not found or found != list(range(len(found))):
-            raise ValueError(f"Each part, from 0 on, needs one rank that reads it; got {self.parts}.")
+            raise InvalidValueError(f"Each part, from 0 on, needs one rank that reads it; got {self.parts}.")
 
     @classmethod
     def of(cls, ranks: int, idle: int = 0, ranges: int | None = None) -> Placement:

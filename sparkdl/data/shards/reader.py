@@ -9,10 +9,10 @@ from itertools import pairwise
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.data.info import DataInfo
 from sparkdl.data.shards.hashing import owner
 from sparkdl.data.shards.shard import Handle, Rows, Shard
-from sparkdl.data.stats.invalid_rows import Array
 
 __all__ = ["Batch", "ShardReader"]
 

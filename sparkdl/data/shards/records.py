@@ -7,7 +7,7 @@ from functools import lru_cache
 
 import numpy as np
 
-from sparkdl.data.stats.invalid_rows import Array
+from sparkdl._typing import Array
 
 __all__ = ["Record", "common_type", "record"]
 

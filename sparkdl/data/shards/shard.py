@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from sparkdl._typing import Array
 from sparkdl.data.shards.records import Record, record
-from sparkdl.data.stats.invalid_rows import Array
 
 __all__ = ["Handle", "Piece", "Rows", "Shard", "ShardMissing", "stored_columns", "stored_rows"]
 

@@ -8,7 +8,7 @@ import math
 import numpy as np
 import pyarrow as pa
 
-from sparkdl.data.stats.invalid_rows import Array
+from sparkdl._typing import Array
 
 __all__ = ["from_wire", "to_wire"]
 

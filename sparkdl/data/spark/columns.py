@@ -15,7 +15,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import BooleanType, DataType, NumericType
 
-from sparkdl.data.stats.invalid_rows import Array
+from sparkdl._typing import Array
 
 __all__ = [
     "Groups",

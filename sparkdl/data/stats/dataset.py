@@ -9,9 +9,10 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from sparkdl._typing import Array, Shape
 from sparkdl.data.io.columns import numeric
-from sparkdl.data.schema import Packing, Shape
-from sparkdl.data.stats.invalid_rows import Array, Finding, Findings, Found, Sizes, merge_found
+from sparkdl.data.schema import Packing
+from sparkdl.data.stats.invalid_rows import Finding, Findings, Found, Sizes, merge_found
 from sparkdl.data.stats.moments import Moments
 from sparkdl.data.tabular.columns import record_type
 from sparkdl.data.tabular.records import Coded

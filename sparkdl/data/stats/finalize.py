@@ -9,10 +9,11 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Shape
 from sparkdl.data.info import DataInfo, TargetScale
 from sparkdl.data.labels import LabelMap, slips
 from sparkdl.data.preprocess import Preprocess
-from sparkdl.data.schema import Packing, Shape
+from sparkdl.data.schema import Packing
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import Handle
 from sparkdl.data.spec import DataSpec

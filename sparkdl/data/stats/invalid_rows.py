@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 
+from sparkdl._typing import Array
+
 __all__ = ["Array", "Finding", "Findings", "Found", "Sizes", "merge_found"]
 
-Array = np.ndarray[Any, np.dtype[Any]]
 EXCERPT = 80  # characters of a value that a message shows
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.data.stats.invalid_rows import Array
+from sparkdl._typing import Array
 
 __all__ = ["Sample", "knots_of", "ranks_at"]
 

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl.data.io.arrow import is_list, is_number, is_text, is_whole
-from sparkdl.errors import ConfigError, DataError
+from sparkdl.errors import ConfigError, DataError, InvalidValueError
 from sparkdl.fields import COUNT, NATURAL, check_fields
 
 __all__ = [
@@ -118,11 +118,13 @@ class Time(Kind):
         object.__setattr__(self, "parts", tuple(self.parts))
         unknown = [part for part in self.parts if part not in TIME_PARTS]
         if unknown or not self.parts:
-            raise ValueError(f"Time(parts={self.parts!r}): parts are some of {', '.join(TIME_PARTS)}.")
+            raise InvalidValueError(f"Time(parts={self.parts!r}): parts are some of {', '.join(TIME_PARTS)}.")
         try:
             pc.local_timestamp(pa.scalar(0, pa.timestamp("us", self.zone or "UTC")))
         except pa.ArrowInvalid as e:
-            raise ValueError(f"Time(zone={self.zone!r}): no time zone has this name. One is Europe/Paris.") from e
+            raise InvalidValueError(
+                f"Time(zone={self.zone!r}): no time zone has this name. One is Europe/Paris."
+            ) from e
 
 
 # What a configuration may name.
@@ -201,4 +203,4 @@ def infer(name: str, kind: pa.DataType) -> Kind:
 def _one_of(kind: Kind, name: str, known: tuple[str, ...]) -> None:
     value = getattr(kind, name)
     if value not in known:
-        raise ValueError(f"{type(kind).__name__}({name}={value!r}): {name} is one of {', '.join(known)}.")
+        raise InvalidValueError(f"{type(kind).__name__}({name}={value!r}): {name} is one of {', '.join(known)}.")

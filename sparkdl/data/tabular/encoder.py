@@ -9,9 +9,9 @@ from typing import Any, cast
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.stats.invalid_rows import Array
 from sparkdl.data.tabular.column_types import Category, Kind, Number, alike
 from sparkdl.data.tabular.column_types import Sequence as Steps
 from sparkdl.data.tabular.columns import TableColumn, check_sources, record_type

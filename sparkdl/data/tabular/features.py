@@ -9,13 +9,14 @@ from typing import Any, cast, get_args
 
 import numpy as np
 
-from sparkdl.data.stats.invalid_rows import Array
+from sparkdl._typing import Array
 from sparkdl.data.stats.quantiles import knots_of, ranks_at
 from sparkdl.data.tabular.column_types import Categories, Category, Number, Time, kind_from_json, kind_to_json
 from sparkdl.data.tabular.column_types import Sequence as Steps
 from sparkdl.data.tabular.columns import ColumnSource, TableColumn
 from sparkdl.data.tabular.records import NO_TIME
 from sparkdl.data.tabular.vocabulary import FIRST, MISSING, Vocabulary
+from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input
 
 __all__ = [
@@ -227,7 +228,7 @@ def feature_from_json(data: Mapping[str, Any]) -> Feature:
     """What `feature_to_json` gave."""
     kind, learnt = kind_from_json(data["kind"]), data["learnt"]
     if not isinstance(data["name"], str) or data["source"] not in get_args(ColumnSource):
-        raise ValueError(f"no column is called {data['name']!r} and read as {data['source']!r}")
+        raise InvalidValueError(f"no column is called {data['name']!r} and read as {data['source']!r}")
     column = TableColumn(data["name"], kind, data["source"])
     if isinstance(kind, Number):
         knots = np.array(learnt["knots"], np.float64)
@@ -237,9 +238,9 @@ def feature_from_json(data: Mapping[str, Any]) -> Feature:
         else:
             ranks = np.empty(0)
         if not (np.diff(knots) >= 0).all():  # nor with a NaN among them
-            raise ValueError(f"the knots of {column.name!r} do not rise")
+            raise InvalidValueError(f"the knots of {column.name!r} do not rise")
         if kind.scale == "quantile" and not (len(ranks) == len(knots) and np.isfinite(ranks).all()):
-            raise ValueError(f"the ranks of {column.name!r} do not fit its knots")
+            raise InvalidValueError(f"the ranks of {column.name!r} do not fit its knots")
         return NumberFeature(column, **{**learnt, "knots": knots, "ranks": ranks})
     if isinstance(kind, Category):
         words = learnt["vocabulary"]

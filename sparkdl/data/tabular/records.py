@@ -13,7 +13,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl.data.stats.invalid_rows import Array, Findings
+from sparkdl._typing import Array
+from sparkdl.data.stats.invalid_rows import Findings
 from sparkdl.data.tabular.column_types import Categories, Category, Number, Time
 from sparkdl.data.tabular.column_types import Sequence as Steps
 from sparkdl.data.tabular.columns import TableColumn, record_type

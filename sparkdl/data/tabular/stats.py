@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from sparkdl.data.stats.invalid_rows import Array
+from sparkdl._typing import Array
 from sparkdl.data.stats.moments import Moments
 from sparkdl.data.stats.quantiles import Sample
 from sparkdl.data.tabular.column_types import Category, Number, Time

@@ -16,8 +16,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl._typing import Array
 from sparkdl.data.shards.hashing import GOLDEN, hash_rows, mix64
-from sparkdl.data.stats.invalid_rows import Array
+from sparkdl.errors import InvalidTypeError
 
 __all__ = ["FIRST", "MAX_VALUES", "MISSING", "UNSEEN", "Counts", "Vocabulary", "codes_of"]
 
@@ -149,7 +150,7 @@ class Vocabulary:
         values = pa.concat_arrays(counts["value"].chunks) if counts["value"].num_chunks else pa.array([], pa.string())
         if known is not None and len(known.values):
             if len(values) and values.type != known.values.type:
-                raise TypeError(f"{known.values.type} then, {values.type} now")
+                raise InvalidTypeError(f"{known.values.type} then, {values.type} now")
             fresh = values.filter(pc.invert(pc.is_in(values, known.values))) if len(values) else values
             values = pa.concat_arrays([known.values, fresh]) if len(fresh) else known.values
         return cls(values[: max(size, 0 if known is None else len(known.values))] if size else values)

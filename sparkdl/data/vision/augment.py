@@ -14,8 +14,9 @@ from typing import Any, Literal
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.data.shards.hashing import GOLDEN, combine, mix64
-from sparkdl.data.stats.invalid_rows import Array
+from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, UNIT, Interval, check_fields
 
 __all__ = ["AUGMENTATIONS", "Augmentation", "ColorJitter", "Cutout", "Flip", "RandomCrop", "augment", "uniforms"]
@@ -65,12 +66,12 @@ class RandomCrop(Augmentation):
     def __post_init__(self) -> None:
         check_fields(self)
         if self.mode not in ("zeros", "reflect"):
-            raise ValueError(f"RandomCrop(mode={self.mode!r}): mode must be one of zeros, reflect.")
+            raise InvalidValueError(f"RandomCrop(mode={self.mode!r}): mode must be one of zeros, reflect.")
 
     def __call__(self, x: Array, u: Array) -> Array:
         _, h, w, _ = x.shape
         if self.mode == "reflect" and self.padding >= min(h, w):
-            raise ValueError(f"RandomCrop(padding={self.padding}): images of {h} x {w} reflect less than that.")
+            raise InvalidValueError(f"RandomCrop(padding={self.padding}): images of {h} x {w} reflect less than that.")
         sides = ((0, 0), (self.padding, self.padding), (self.padding, self.padding), (0, 0))
         padded = np.pad(x, sides, "constant" if self.mode == "zeros" else "reflect")
         for i, (top, left) in enumerate((u * (2 * self.padding + 1)).astype(int)):
@@ -147,7 +148,7 @@ def augment(steps: Sequence[Augmentation], x: Array, rows: Array, seed: int, epo
     x may be changed in place. Raises ValueError where x is no images.
     """
     if x.ndim != 4:
-        raise ValueError(f"augmentation is for images (H, W, C); samples are {x.shape[1:]}. Set data.shape?")
+        raise InvalidValueError(f"augmentation is for images (H, W, C); samples are {x.shape[1:]}. Set data.shape?")
     u = uniforms(seed, epoch, rows, sum(step.draws for step in steps))
     ends = np.cumsum([step.draws for step in steps])
     return functools.reduce(lambda x, pair: pair[0](x, pair[1]), zip(steps, np.split(u, ends, axis=1), strict=False), x)

@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.data.stats.invalid_rows import Array
-from sparkdl.errors import DataError
+from sparkdl._typing import Array
+from sparkdl.errors import DataError, InvalidValueError
 
 __all__ = ["decode", "unpack_image"]
 
@@ -37,9 +37,9 @@ def decode(data: bytes, channels: int | None, size: Size | None = None, resize: 
             mode = MODES[channels or OWN_CHANNELS.get(own.mode, 3)]
             return _pixels(_resized(own.convert(mode), size, resize))
     except pillow.UnidentifiedImageError:
-        raise ValueError(f"not an image file: it begins with {data[:EXCERPT]!r}") from None
+        raise InvalidValueError(f"not an image file: it begins with {data[:EXCERPT]!r}") from None
     except Exception as e:  # Pillow's decoders raise nearly anything on damaged bytes
-        raise ValueError(f"cannot be decoded: {e}") from e
+        raise InvalidValueError(f"cannot be decoded: {e}") from e
 
 
 def unpack_image(
@@ -52,7 +52,7 @@ def unpack_image(
     """
     own, shape = OPENCV.get(image["mode"]), (image["height"], image["width"], image["nChannels"])
     if own is None or own != shape[2] or min(shape) < 1 or len(image["data"]) != shape[0] * shape[1] * own:
-        raise ValueError(f"not an image of 8 bits: mode {image['mode']}, {shape}, {len(image['data'])} bytes")
+        raise InvalidValueError(f"not an image of 8 bits: mode {image['mode']}, {shape}, {len(image['data'])} bytes")
     pixels: Array = np.frombuffer(image["data"], np.uint8).reshape(shape)
     pixels = pixels[:, :, [2, 1, 0, 3][:own] if own > 1 else [0]]
     if channels in (None, own) and (resize == "none" or shape[:2] == size):
@@ -66,7 +66,7 @@ def _eight_bits(image: Any) -> Any:
     if image.mode.startswith("I;16") or (image.mode == "I" and image.format == "PNG"):  # PNG has no wider ones
         return _pillow().Image.fromarray((np.asarray(image) >> 8).astype(np.uint8))
     if image.mode in ("I", "F"):
-        raise ValueError(f"pixels of type {image.mode}, not of 8 or 16 bits")
+        raise InvalidValueError(f"pixels of type {image.mode}, not of 8 or 16 bits")
     return image.convert("RGBA") if image.mode == "P" and "transparency" in image.info else image
 
 

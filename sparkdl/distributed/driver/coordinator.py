@@ -10,14 +10,17 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from types import TracebackType
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple
 
+from typing_extensions import Self
+
+from sparkdl._typing import Array
 from sparkdl.comm.transport.addresses import listen
 from sparkdl.comm.transport.auth import ConnectionId, Identity, Refused, server_handshake
 from sparkdl.comm.transport.handshake import HANDSHAKE_S, Handshake, Handshakes
 from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.tls import tls_of
-from sparkdl.distributed.protocol.messages import ABORT, ALIVE, GATHER, Array, Message, report_schemas
+from sparkdl.distributed.protocol.messages import ABORT, ALIVE, GATHER, Message, report_schemas
 from sparkdl.distributed.protocol.wire import Wire
 from sparkdl.distributed.worker.link import DRIVER_HEARTBEATS
 

@@ -14,8 +14,7 @@ from enum import StrEnum
 from itertools import chain
 from typing import Any, NamedTuple
 
-import numpy as np
-
+from sparkdl._typing import Array
 from sparkdl.train.profiling.usage import Usage
 from sparkdl.train.sparse.dirty_rows import CUT
 from sparkdl.train.state import COUNTERS, Run
@@ -48,8 +47,6 @@ class MessageKind(StrEnum):
     GO = "go"  # stop: why the fit is to end, or None; the driver's answer to a state
     STOP = "stop"  # the same, sent between two states
 
-
-Array = np.ndarray[Any, np.dtype[Any]]
 
 ALIVE = "alive"  # what either end sends while it has nothing else to send
 GATHER = "gather"  # a rank's text for all ranks; the texts of all of them

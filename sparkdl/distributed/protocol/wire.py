@@ -16,8 +16,10 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.transport.stream import Stream
-from sparkdl.distributed.protocol.messages import Array, Message, MessageSchema, violation
+from sparkdl.distributed.protocol.messages import Message, MessageSchema, violation
+from sparkdl.errors import InvalidValueError
 from sparkdl.storage.mapped import mapped_zeros
 
 __all__ = ["MAX_TEXT_BYTES", "Wire", "WireError"]
@@ -112,14 +114,14 @@ def _parsed(text: bytearray) -> tuple[str, dict[str, Any], list[tuple[str, str, 
     """Kind, data, and name, dtype, shape and bytes of each array; nothing of their size is allocated yet."""
     kind, data, kinds = json.loads(text)
     if not isinstance(kind, str) or not isinstance(data, dict) or len({name for name, *_ in kinds}) < len(kinds):
-        raise ValueError("kind, values and arrays by name are expected")
+        raise InvalidValueError("kind, values and arrays by name are expected")
     return kind, data, [(str(name), dtype, shape, _nbytes(dtype, shape)) for name, dtype, shape in kinds]
 
 
 def _nbytes(dtype: str, shape: list[int]) -> int:
     whole = len(shape) <= MAX_AXES and all(isinstance(n, int) and n >= 0 for n in shape)
     if dtype not in _DTYPES or not whole or math.prod(n or 1 for n in shape) > MAX_ENTRIES:
-        raise ValueError(f"no array is of type {dtype!r} and shape {shape}")
+        raise InvalidValueError(f"no array is of type {dtype!r} and shape {shape}")
     return math.prod(shape) * np.dtype(dtype).itemsize
 
 

@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from statistics import median
-from typing import Self
 
 import numpy as np
+from typing_extensions import Self
 
+from sparkdl._typing import Array
 from sparkdl.comm import Transport, allreduce
 from sparkdl.distributed.context import WorkerContext
-from sparkdl.nn import Array
 from sparkdl.nn.layout import Segment
 
 __all__ = ["MIB", "BucketSize", "Buckets", "ReductionThread", "bucket_bounds"]

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import DTypeLike
 
+from sparkdl._typing import Array
 from sparkdl.backends.base import Slots
 from sparkdl.comm import AllReducer, Transport
 from sparkdl.comm.chooser import Choice, algorithms
@@ -17,8 +18,7 @@ from sparkdl.comm.compress import Compressor, CompressorState, compressed_allred
 from sparkdl.comm.topology import Hosts
 from sparkdl.comm.transport.in_process import InProcessTransport
 from sparkdl.distributed.context import WorkerContext
-from sparkdl.errors import ConfigError
-from sparkdl.nn import Array
+from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn.layout import Segment
 from sparkdl.train import StepVector
 
@@ -45,7 +45,7 @@ EARLIER = "compress/"  # the same in checkpoints of version 0.1.0
 def check_algorithm(name: str) -> None:
     """Raise ValueError unless `reducer_for` knows the name."""
     if name not in NAMES:
-        raise ValueError(f"algorithm must be one of {', '.join(NAMES)}; got {name!r}.")
+        raise InvalidValueError(f"algorithm must be one of {', '.join(NAMES)}; got {name!r}.")
 
 
 def check_hosts(name: str, slots: Slots) -> None:

@@ -10,8 +10,8 @@ from collections.abc import Callable, Mapping
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm import Transport, allgather, allgatherv, reduce_scatter
-from sparkdl.nn import Array
 from sparkdl.nn.layout import Layout, Segment
 from sparkdl.optim import Optimizer
 from sparkdl.optim.clip import norm

@@ -7,10 +7,10 @@ import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 
+from sparkdl._typing import Array
 from sparkdl.backends.base import Endpoint, GroupId, Member
 from sparkdl.comm import AllGather, Metered, Transport, TransportOptions, allgatherv, allreduce, broadcast, reduce
 from sparkdl.comm.transport.subgroup import Subgroup
-from sparkdl.nn import Array
 
 __all__ = ["NewGroup", "WorkerGroup", "group_maker"]
 

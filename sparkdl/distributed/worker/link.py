@@ -7,15 +7,18 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from types import TracebackType
-from typing import Any, Self
+from typing import Any
 
+from typing_extensions import Self
+
+from sparkdl._typing import Array
 from sparkdl.comm import PeerAborted
 from sparkdl.comm.transport.auth import ConnectionId, Identity, Refused, client_handshake
 from sparkdl.comm.transport.handshake import HANDSHAKE_S, Handshake
 from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.stream import Tls, stream_over
 from sparkdl.comm.transport.tls import tls_of
-from sparkdl.distributed.protocol.messages import ABORT, ALIVE, ANSWERS, GATHER, Array, Message, MessageKind
+from sparkdl.distributed.protocol.messages import ABORT, ALIVE, ANSWERS, GATHER, Message, MessageKind
 from sparkdl.distributed.protocol.wire import Wire
 from sparkdl.errors import TrainingError
 

@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.backends.base import Endpoint, GroupId, Member, Remote
 from sparkdl.comm import CommError, Transport, TransportOptions, barrier
 from sparkdl.comm.transport.auth import Identity
@@ -28,7 +29,6 @@ from sparkdl.distributed.protocol.messages import MessageKind
 from sparkdl.distributed.recovery import send_survivor_state
 from sparkdl.distributed.worker.groups import NewGroup, group_maker
 from sparkdl.distributed.worker.link import Link
-from sparkdl.nn import Array
 from sparkdl.train import Callback, Loop, Run, ShardWorker, Task
 from sparkdl.train.callbacks.base import Logs
 from sparkdl.train.sparse.dirty_rows import ROWS

@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
 from sparkdl.config.retraining import EvaluationConfig
 from sparkdl.errors import DataError
 from sparkdl.lake.promotion.scores import BUCKETS, Scores, scores_of
-from sparkdl.nn import Array
 from sparkdl.train import Metric
 from sparkdl.train.callbacks.monitor import direction
 from sparkdl.train.metrics import LogLoss, MeanSquaredError

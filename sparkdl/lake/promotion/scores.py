@@ -17,6 +17,7 @@ import pyarrow.compute as pc
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.sources import backend_of
@@ -30,7 +31,6 @@ from sparkdl.data.spark.columns import Groups, bundled, named_column, restored
 from sparkdl.data.spark.materialize import packing_of
 from sparkdl.data.spark.session import parallelism
 from sparkdl.errors import ConfigError
-from sparkdl.nn import Array
 from sparkdl.train import Metric, MetricSet
 
 __all__ = ["BUCKETS", "Scores", "check_comparable", "scores_of"]

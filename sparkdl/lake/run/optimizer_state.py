@@ -8,7 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.nn import Array, Layout
+from sparkdl._typing import Array
+from sparkdl.nn import Layout
 from sparkdl.storage.files import Files
 from sparkdl.storage.tensors import pack, under, unpack
 from sparkdl.train import Callback, Run, Task

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import time
 from types import TracebackType
-from typing import Self
+
+from typing_extensions import Self
 
 from sparkdl.train import Progress
 

@@ -7,7 +7,7 @@ import platform
 import posixpath
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 from typing import Any, Protocol
 
 import numpy as np
@@ -292,4 +292,4 @@ def _parts(window: Window) -> Iterator[tuple[str, tuple[str, ...]]]:
 
 
 def _now() -> str:
-    return datetime.now(UTC).isoformat(timespec="seconds")
+    return datetime.now(timezone.utc).isoformat(timespec="seconds")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Iterable, Sequence
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 from hashlib import blake2b
 from typing import NamedTuple, Protocol
 
@@ -79,6 +79,6 @@ def partition_of(value: str, files: Sequence[LakeFile]) -> Partition:
     """The partition that holds these files."""
     text = "".join(f"{name} {size} {modified} {state}\n" for name, size, modified, state in sorted(files))
     latest = max(f.modified for f in files)
-    newest = datetime.fromtimestamp(latest / 1000, UTC).isoformat(timespec="seconds") if latest else ""
+    newest = datetime.fromtimestamp(latest / 1000, timezone.utc).isoformat(timespec="seconds") if latest else ""
     digest = blake2b(text.encode(), digest_size=8).hexdigest()
     return Partition(value, digest, len(files), sum(f.bytes for f in files), newest)

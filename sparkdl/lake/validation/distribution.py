@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl.data.stats.invalid_rows import Array
+from sparkdl._typing import Array
 
 __all__ = ["CategoryCounts", "ColumnHistogram", "Compared", "NumberBuckets", "edges_of", "population_stability"]
 

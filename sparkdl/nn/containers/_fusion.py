@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from sparkdl.nn.layer import Array, Ctx, Grads, Layer, Params, Shape
+from sparkdl._typing import Array, Shape
+from sparkdl.nn.layer import Ctx, Grads, Layer, Params
 from sparkdl.nn.layers.activation import ReLU
 from sparkdl.nn.layers.conv import Conv2D
 from sparkdl.nn.layers.conv3d import Conv3D

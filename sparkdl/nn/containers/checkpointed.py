@@ -8,8 +8,10 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.containers.sequential import Child, Container, run_backward, run_forward
-from sparkdl.nn.layer import Array, Ctx, Grads, Layer, Params, Shape
+from sparkdl.nn.layer import Ctx, Grads, Layer, Params
 
 __all__ = ["Checkpointed"]
 
@@ -29,7 +31,7 @@ class Checkpointed(Container):
 
     def __post_init__(self) -> None:
         if not isinstance(self.block, Layer):
-            raise ValueError(
+            raise InvalidValueError(
                 f"Checkpointed takes one layer; got {self.block!r}. Write Checkpointed(Sequential([...]))."
             )
 

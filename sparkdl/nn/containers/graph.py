@@ -13,11 +13,13 @@ from typing import Any, Literal, NamedTuple, get_args
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input
 from sparkdl.nn.containers.sequential import Child, Container, run_backward, run_forward
 from sparkdl.nn.cost import Cost, sums_of_products, tree
 from sparkdl.nn.gradients import wanted
-from sparkdl.nn.layer import Array, Ctx, Grads, Layer, Params, Shape
+from sparkdl.nn.layer import Ctx, Grads, Layer, Params
 from sparkdl.nn.layers._window import check_choice
 
 __all__ = ["MERGES", "Graph", "Merge", "Node", "merge", "merge_cost", "merge_grad", "merged_shape"]
@@ -36,20 +38,22 @@ def merged_shape(how: str, shapes: Sequence[Shape]) -> Shape:
     if how == "matmul":
         a, b = shapes[0], shapes[-1]
         if len(shapes) != 2 or min(len(a), len(b)) < 2 or a[:-2] != b[:-2] or a[-1] != b[-2]:
-            raise ValueError(f'"matmul" takes two values (..., R, K) and (..., K, C), equal in front; got {shown}.')
+            raise InvalidValueError(
+                f'"matmul" takes two values (..., R, K) and (..., K, C), equal in front; got {shown}.'
+            )
         return (*a[:-1], b[-1])
     if how == "concat":
         if not all(shapes) or len({tuple(s[:-1]) for s in shapes}) > 1:
-            raise ValueError(f'"concat" joins along the last axis, so the other axes must agree; got {shown}.')
+            raise InvalidValueError(f'"concat" joins along the last axis, so the other axes must agree; got {shown}.')
         return (*shapes[0][:-1], sum(s[-1] for s in shapes))
     if how == "append":
         if not all(shapes) or len({tuple(s[1:]) for s in shapes}) > 1:
-            raise ValueError(f'"append" joins along the first axis, so the other axes must agree; got {shown}.')
+            raise InvalidValueError(f'"append" joins along the first axis, so the other axes must agree; got {shown}.')
         return (sum(s[0] for s in shapes), *shapes[0][1:])
     if how == "select" and len(shapes) != 3:
-        raise ValueError(f'"select" takes a condition and two values; got {shown}.')
+        raise InvalidValueError(f'"select" takes a condition and two values; got {shown}.')
     if len({tuple(s) for s in shapes}) > 1:
-        raise ValueError(f'"{how}" works entry by entry, so the shapes must agree; got {shown}.')
+        raise InvalidValueError(f'"{how}" works entry by entry, so the shapes must agree; got {shown}.')
     return shapes[0]
 
 
@@ -131,13 +135,15 @@ class Node:
 
     def __post_init__(self) -> None:
         if not isinstance(self.name, str) or not self.name or "/" in self.name:
-            raise ValueError(f"Node(name={self.name!r}): a name is a text without a slash.")
+            raise InvalidValueError(f"Node(name={self.name!r}): a name is a text without a slash.")
         object.__setattr__(self, "inputs", (self.inputs,) if isinstance(self.inputs, str) else tuple(self.inputs))
         check_choice("Node", "merge", self.merge, MERGES)
         if not self.inputs:
-            raise ValueError(f"Node {self.name!r} needs at least one input.")
+            raise InvalidValueError(f"Node {self.name!r} needs at least one input.")
         if self.layer is not None and (self.shares is not None or not isinstance(self.layer, Layer)):
-            raise ValueError(f"Node {self.name!r}: give either a layer or the name of a node whose layer it shares.")
+            raise InvalidValueError(
+                f"Node {self.name!r}: give either a layer or the name of a node whose layer it shares."
+            )
 
 
 @dataclass(frozen=True)
@@ -164,7 +170,7 @@ class Graph(Container):
         twice = [name for name, n in Counter(names).items() if n > 1]
         if twice or not self.nodes or not self.outputs:
             fault = f"{twice[0]!r} names two values" if twice else "needs nodes and outputs"
-            raise ValueError(f"Graph: {fault}.")
+            raise InvalidValueError(f"Graph: {fault}.")
         known, layers = dict.fromkeys(self._input_names()), dict[str, None]()  # sets that keep their order
         for node in self.nodes:
             _find(node.inputs, known, f"Node {node.name!r} reads")
@@ -177,7 +183,7 @@ class Graph(Container):
         used = {name for node in self.nodes for name in node.inputs} | set(self.outputs)
         idle = [node.name for node in self.nodes if node.name not in used]
         if idle:
-            raise ValueError(f"Graph: nothing reads node {idle[0]!r}. Make it an output, or leave it out.")
+            raise InvalidValueError(f"Graph: nothing reads node {idle[0]!r}. Make it an output, or leave it out.")
 
     def children(self, in_shape: Shape) -> Iterator[Child]:
         """One for each use of a layer; uses of a shared layer go by one name."""
@@ -272,7 +278,9 @@ class Graph(Container):
         """The shape of every value. Raises ValueError where two do not go together."""
         size = sum(math.prod(i.shape) for i in self.inputs)
         if self.inputs and tuple(in_shape) != (size,):
-            raise ValueError(f"Graph: its inputs take samples of shape ({size},); got {tuple(in_shape)}. Flatten them?")
+            raise InvalidValueError(
+                f"Graph: its inputs take samples of shape ({size},); got {tuple(in_shape)}. Flatten them?"
+            )
         shapes: dict[str, Shape] = {i.name: i.shape for i in self.inputs} or {WHOLE: in_shape}
         layers, specs = self._layers(), dict[str, Any]()
         for node in self.nodes:
@@ -281,10 +289,12 @@ class Graph(Container):
                 if owner := _owner(node):
                     own = {name: tuple(spec.shape) for name, spec in layers[owner].specs(shape).items()}
                     if specs.setdefault(owner, own) != own:
-                        raise ValueError(f"shares parameters {specs[owner]}, but needs {own} for samples {shape}.")
+                        raise InvalidValueError(
+                            f"shares parameters {specs[owner]}, but needs {own} for samples {shape}."
+                        )
                     shape = layers[owner].out_shape(shape)
             except ValueError as e:
-                raise ValueError(f"Node {node.name!r}: {e}") from e
+                raise InvalidValueError(f"Node {node.name!r}: {e}") from e
             shapes[node.name] = shape
         return shapes
 
@@ -294,7 +304,7 @@ class Graph(Container):
             return {WHOLE: x}
         ends = np.cumsum([math.prod(i.shape) for i in self.inputs])
         if x.shape[1:] != (ends[-1],):
-            raise ValueError(f"Graph: its inputs take x of shape (N, {ends[-1]}); got {x.shape}. Flatten it?")
+            raise InvalidValueError(f"Graph: its inputs take x of shape (N, {ends[-1]}); got {x.shape}. Flatten it?")
         parts = np.split(x, ends[:-1], axis=1)
         return {i.name: part.reshape(len(x), *i.shape) for i, part in zip(self.inputs, parts, strict=True)}
 
@@ -353,7 +363,9 @@ def _owner(node: Node) -> str | None:
 def _find(names: Sequence[str], known: Collection[str], what: str) -> None:
     for name in names:
         if name not in known:
-            raise ValueError(f"{what} {name!r}, which is not there yet; known so far: {', '.join(known) or 'none'}.")
+            raise InvalidValueError(
+                f"{what} {name!r}, which is not there yet; known so far: {', '.join(known) or 'none'}."
+            )
 
 
 def _add(d: Values, name: str, part: Array) -> None:

@@ -11,14 +11,17 @@ from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
+from typing_extensions import Self
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidTypeError, InvalidValueError
 from sparkdl.nn.containers._fusion import OWNERS, chain
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import wanted, zero_untouched
-from sparkdl.nn.layer import Array, Ctx, Grads, Layer, Params, ParamSpec, Shape, kind_of
+from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec, kind_of
 from sparkdl.nn.layers.normalization import BatchNorm
 
 __all__ = [
@@ -127,7 +130,9 @@ class Sequential(Container):
         def __new__(cls, *layers: Any, **named: Any) -> Self:
             """Errors: TypeError for layers that are not in a list."""
             if len(layers) > 1:
-                raise TypeError("Sequential takes its layers as one list: Sequential([Dense(16), ReLU(), Dense(1)]).")
+                raise InvalidTypeError(
+                    "Sequential takes its layers as one list: Sequential([Dense(16), ReLU(), Dense(1)])."
+                )
             return super().__new__(cls)
 
     def __post_init__(self) -> None:
@@ -175,7 +180,7 @@ class Residual(Container):
         body = self.body.out_shape(in_shape)
         shortcut = in_shape if self.shortcut is None else self.shortcut.out_shape(in_shape)
         if tuple(body) != tuple(shortcut):
-            raise ValueError(
+            raise InvalidValueError(
                 f"Residual adds its body's output to its shortcut's, so their shapes must agree; for samples of shape "
                 f"{tuple(in_shape)} the body gives {tuple(body)}, the shortcut {tuple(shortcut)}. "
                 f"Give it a shortcut, such as a 1x1 convolution, with the body's stride and filters."
@@ -216,7 +221,7 @@ class Concat(Container):
     def __post_init__(self) -> None:
         object.__setattr__(self, "branches", _checked(self, self.branches))
         if not self.branches:
-            raise ValueError("Concat needs at least one branch.")
+            raise InvalidValueError("Concat needs at least one branch.")
 
     def children(self, in_shape: Shape) -> Iterator[Child]:
         for name, layer in named_layers(self.branches):
@@ -225,7 +230,7 @@ class Concat(Container):
     def out_shape(self, in_shape: Shape) -> Shape:
         shapes = [tuple(f.out_shape(in_shape)) for f in self.branches]
         if not all(shapes) or len({s[:-1] for s in shapes}) > 1:
-            raise ValueError(
+            raise InvalidValueError(
                 f"Concat joins its branches along the last axis, so their other axes must agree; for samples of shape "
                 f"{tuple(in_shape)} they give {', '.join(map(str, shapes))}. Make their strides and padding match."
             )
@@ -279,12 +284,12 @@ def _checked(owner: Layer, layers: Any) -> tuple[Layer, ...]:
     """The layers as a tuple, once each is known to be a Layer."""
     kind = type(owner).__name__
     if isinstance(layers, Layer) or not isinstance(layers, Iterable):
-        raise ValueError(f"{kind} takes a list of layers; got {layers!r}. Write {kind}([...]).")
+        raise InvalidValueError(f"{kind} takes a list of layers; got {layers!r}. Write {kind}([...]).")
     parts: tuple[Any, ...] = tuple(layers)
     for layer in parts:
         if not isinstance(layer, Layer):
             hint = f" Write {layer.__name__}()?" if isinstance(layer, type) else ""
-            raise ValueError(f"{kind} is made of layers; got {layer!r}.{hint}")
+            raise InvalidValueError(f"{kind} is made of layers; got {layer!r}.{hint}")
     return parts
 
 

@@ -8,7 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.nn.layer import Array, Shape
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.ops.pad import source
 from sparkdl.ops.window import Padding, Pads, Pair, Window, pair, resolve_padding
 
@@ -37,25 +38,25 @@ NONE: Pads = ((0, 0), (0, 0))
 def positive(layer: str, name: str, value: int) -> None:
     """Raise ValueError unless the option is an integer of at least 1."""
     if not isinstance(value, int | np.integer) or value < 1:
-        raise ValueError(f"{layer}({name}={value!r}): {name} must be an integer of at least 1.")
+        raise InvalidValueError(f"{layer}({name}={value!r}): {name} must be an integer of at least 1.")
 
 
 def check_choice(layer: str, name: str, value: object, allowed: Collection[str]) -> None:
     """Raise ValueError unless the option is one of the allowed words."""
     if value not in allowed:
-        raise ValueError(f"{layer}({name}={value!r}): {name} must be one of {', '.join(sorted(allowed))}.")
+        raise InvalidValueError(f"{layer}({name}={value!r}): {name} must be one of {', '.join(sorted(allowed))}.")
 
 
 def check_image(layer: str, in_shape: Shape) -> None:
     """Raise ValueError unless a sample is an image (H, W, C)."""
     if len(in_shape) != 3:
-        raise ValueError(f"{layer} expects samples of shape (H, W, C); got {tuple(in_shape)}. Reshape first?")
+        raise InvalidValueError(f"{layer} expects samples of shape (H, W, C); got {tuple(in_shape)}. Reshape first?")
 
 
 def check_sequence(layer: str, in_shape: Shape) -> None:
     """Raise ValueError unless a sample is a sequence (T, C)."""
     if len(in_shape) != 2:
-        raise ValueError(f"{layer} expects samples of shape (T, C); got {tuple(in_shape)}. Reshape first?")
+        raise InvalidValueError(f"{layer} expects samples of shape (T, C); got {tuple(in_shape)}. Reshape first?")
 
 
 def as_image(layer: str, in_shape: Shape) -> Shape:
@@ -78,7 +79,7 @@ def check_margin(layer: str, in_shape: Shape, pads: Pads, mode: str) -> None:
         for size, sides in zip(in_shape, pads, strict=False):
             source(size, sides, mode)
     except ValueError as e:
-        raise ValueError(f"{layer}: {e}.") from None
+        raise InvalidValueError(f"{layer}: {e}.") from None
 
 
 def image_window(
@@ -101,7 +102,7 @@ def _image_window(layer: str, in_shape: Shape, kernel: Any, stride: Any, padding
     try:
         pads = resolve_padding(padding, (in_shape[0], in_shape[1]), k, s, d)
     except ValueError as e:
-        raise ValueError(f"{layer}: {e}") from None
+        raise InvalidValueError(f"{layer}: {e}") from None
     return Window(k, s, d, pads)
 
 
@@ -109,7 +110,7 @@ def out_size(layer: str, in_shape: Shape, win: Window) -> Pair:
     """(OH, OW), at least 1 each: ValueError where not one window fits."""
     size = win.out_size((in_shape[0], in_shape[1]))
     if min(size) < 1:
-        raise ValueError(
+        raise InvalidValueError(
             f"{layer}: a window of {win.extent} (height, width) does not fit samples of shape {tuple(in_shape)} with "
             f"padding {win.pads}. Use a smaller kernel or dilation, or more padding?"
         )

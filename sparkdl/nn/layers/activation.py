@@ -8,8 +8,10 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.cost import Cost, tree
-from sparkdl.nn.layer import Array, Ctx, Grads, Layer, Params, Shape, priced
+from sparkdl.nn.layer import Ctx, Grads, Layer, Params, priced
 from sparkdl.ops import activation as act
 from sparkdl.ops import softmax as soft
 from sparkdl.ops.gelu import gelu, gelu_grad, gelu_tanh, gelu_tanh_grad
@@ -123,7 +125,7 @@ class LogSoftmax(Layer):
 def _with_last_axis(layer: Layer, in_shape: Shape) -> Shape:
     """in_shape, if it has a last axis other than the batch's to normalise over."""
     if not in_shape:
-        raise ValueError(f"{layer} normalises over the last axis of (N, ..., K); got samples of shape ().")
+        raise InvalidValueError(f"{layer} normalises over the last axis of (N, ..., K); got samples of shape ().")
     return in_shape
 
 
@@ -135,7 +137,7 @@ class LeakyReLU(Layer):
 
     def __post_init__(self) -> None:
         if not 0 <= self.slope < math.inf:
-            raise ValueError(f"LeakyReLU(slope={self.slope}): the slope must be finite and at least 0.")
+            raise InvalidValueError(f"LeakyReLU(slope={self.slope}): the slope must be finite and at least 0.")
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return in_shape
@@ -156,7 +158,7 @@ class ELU(Layer):
 
     def __post_init__(self) -> None:
         if not 0 <= self.alpha < math.inf:
-            raise ValueError(f"ELU(alpha={self.alpha}): alpha must be finite and at least 0.")
+            raise InvalidValueError(f"ELU(alpha={self.alpha}): alpha must be finite and at least 0.")
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return in_shape

@@ -12,10 +12,12 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.cost import Cost, sums_of_products, tree
 from sparkdl.nn.gradients import add_product, place
 from sparkdl.nn.initializers import GlorotUniform, RandomNormal, SideBySide, Zeros
-from sparkdl.nn.layer import Array, Ctx, Grads, Initializer, Layer, Params, ParamSpec, Shape, priced
+from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, priced
 from sparkdl.nn.layers._window import check_sequence, counted, marked, positive
 from sparkdl.ops.attention import attention, attention_grad
 from sparkdl.ops.int8 import product
@@ -54,7 +56,7 @@ class MultiHeadAttention(Layer):
     def out_shape(self, in_shape: Shape) -> Shape:
         check_sequence("MultiHeadAttention", in_shape)
         if in_shape[1] % self.heads or in_shape[1] < 1:
-            raise ValueError(
+            raise InvalidValueError(
                 f"MultiHeadAttention(heads={self.heads}): the width D must be a multiple of heads; samples are "
                 f"{tuple(in_shape)}."
             )
@@ -86,7 +88,7 @@ class MultiHeadAttention(Layer):
         The heads together may be narrower than x, where a worker has some of them: W (D, 3 k), Wo (k, D).
         """
         if x.ndim != 3 or x.shape[2] != p["Wo"].shape[1]:
-            raise ValueError(f"MultiHeadAttention expects x of shape (N, T, {p['Wo'].shape[1]}); got {x.shape}.")
+            raise InvalidValueError(f"MultiHeadAttention expects x of shape (N, T, {p['Wo'].shape[1]}); got {x.shape}.")
         n, t, d = x.shape
         inner = (n, t, len(p["Wo"]))
         rows = np.ascontiguousarray(x, p["W"].dtype).reshape(n * t, d)
@@ -155,7 +157,7 @@ class PositionalEncoding(Layer):
         check_sequence("PositionalEncoding", x.shape[1:])
         P = p["P"] if self.learned else sinusoids(x.shape[1], x.shape[2]).astype(x.dtype)
         if P.shape != x.shape[1:]:
-            raise ValueError(f"PositionalEncoding learned positions for {P.shape}; got x of shape {x.shape}.")
+            raise InvalidValueError(f"PositionalEncoding learned positions for {P.shape}; got x of shape {x.shape}.")
         keep = counted(x, self.mask_value)
         return marked(x + P, keep, self.mask_value), keep
 

@@ -11,13 +11,14 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from sparkdl._typing import Array, Label, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.cost import Cost, sums_of_products
 from sparkdl.nn.gradients import add, place
 from sparkdl.nn.initializers import MemberUniform, Signs, Zeros
-from sparkdl.nn.layer import Array, Ctx, Grads, Initializer, Layer, Params, ParamSpec, Shape, priced
+from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, priced
 from sparkdl.nn.layers._window import positive
 from sparkdl.nn.losses.basic import Loss, row_weights
-from sparkdl.nn.losses.class_weights import Label
 
 __all__ = ["MemberDense", "MemberMean", "Members"]
 
@@ -34,7 +35,7 @@ class Members(Layer):
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if len(in_shape) != 1:
-            raise ValueError(f"Members takes samples of shape (D,); got {tuple(in_shape)}. Flatten first?")
+            raise InvalidValueError(f"Members takes samples of shape (D,); got {tuple(in_shape)}. Flatten first?")
         return (self.count, *in_shape)
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
@@ -66,7 +67,9 @@ class MemberDense(Layer):
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if len(in_shape) != 2:
-            raise ValueError(f"MemberDense takes samples of shape (K, D), as Members gives; got {tuple(in_shape)}.")
+            raise InvalidValueError(
+                f"MemberDense takes samples of shape (K, D), as Members gives; got {tuple(in_shape)}."
+            )
         return (in_shape[0], self.units)
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
@@ -105,7 +108,7 @@ class MemberMean(Loss):
         self.check(z.shape[1:], target_shape=y.shape[1:])
         rows, members = z.shape[:2]
         if len(y) != rows:
-            raise ValueError(f"MemberMean takes a target for each of the {rows} rows; got {len(y)}.")
+            raise InvalidValueError(f"MemberMean takes a target for each of the {rows} rows; got {len(y)}.")
         weights = np.repeat(row_weights(w, rows), members)
         loss, weight, dz = self.loss(z.reshape(rows * members, *z.shape[2:]), np.repeat(y, members, axis=0), weights)
         dz /= members
@@ -124,8 +127,10 @@ class MemberMean(Loss):
 
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         if len(out_shape) < 2:
-            raise ValueError(f"MemberMean takes outputs (K, ...) of K members; the net gives {tuple(out_shape)}.")
+            raise InvalidValueError(
+                f"MemberMean takes outputs (K, ...) of K members; the net gives {tuple(out_shape)}."
+            )
         try:
             self.loss.check(out_shape[1:], classes, target_shape)
         except ValueError as e:
-            raise ValueError(f"MemberMean, of each member: {e}") from e
+            raise InvalidValueError(f"MemberMean, of each member: {e}") from e

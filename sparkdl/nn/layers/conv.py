@@ -10,10 +10,12 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.cost import Cost, sums_of_products, tree
 from sparkdl.nn.gradients import add, add_product, place, wanted
 from sparkdl.nn.initializers import HeNormal, Zeros
-from sparkdl.nn.layer import Array, Ctx, Grads, Initializer, Layer, Params, ParamSpec, Shape, priced
+from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, priced
 from sparkdl.nn.layers._window import (
     NONE,
     PairLike,
@@ -65,7 +67,7 @@ class Conv2D(Layer):
         positive("Conv2D", "filters", self.filters)
         positive("Conv2D", "groups", self.groups)
         if self.filters % self.groups:
-            raise ValueError(
+            raise InvalidValueError(
                 f"Conv2D(filters={self.filters}, groups={self.groups}): filters must be a multiple of groups."
             )
         check_choice("Conv2D", "padding_mode", self.padding_mode, MODES)
@@ -88,7 +90,7 @@ class Conv2D(Layer):
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Pair]]:
         W, win = p["W"], self._window(x.shape[1:])
         if x.shape[3] != W.shape[2] * self.groups:
-            raise ValueError(
+            raise InvalidValueError(
                 f"Conv2D(filters={self.filters}, groups={self.groups}) expects x of shape (N, H, W, "
                 f"{W.shape[2] * self.groups}), as its weights {W.shape} say; got {x.shape}. Channels go last."
             )
@@ -131,7 +133,7 @@ class Conv2D(Layer):
     def _window(self, in_shape: Shape) -> Window:
         win = image_window("Conv2D", in_shape, self.kernel, self.stride, self.padding, self.dilation)
         if in_shape[2] % self.groups:
-            raise ValueError(
+            raise InvalidValueError(
                 f"Conv2D(groups={self.groups}): the channels must be a multiple of groups; samples are {in_shape}."
             )
         return win
@@ -168,23 +170,25 @@ class Conv2DTranspose(Layer):
         positive("Conv2DTranspose", "filters", self.filters)
         positive("Conv2DTranspose", "groups", self.groups)
         if self.filters % self.groups:
-            raise ValueError(
+            raise InvalidValueError(
                 f"Conv2DTranspose(filters={self.filters}, groups={self.groups}): filters must be a multiple of groups."
             )
         win, extra = self._window((1, 1)), self._extra()
         if any(e >= s for e, s in zip(extra, win.stride, strict=True)):
-            raise ValueError(
+            raise InvalidValueError(
                 f"Conv2DTranspose(output_padding={self.output_padding}) must be less than the stride {win.stride}: "
                 f"a whole stride more is another row of x."
             )
         if self.padding == "same" and extra != (0, 0):
-            raise ValueError('Conv2DTranspose: "same" fixes the output size; leave output_padding at 0.')
+            raise InvalidValueError('Conv2DTranspose: "same" fixes the output size; leave output_padding at 0.')
 
     def out_shape(self, in_shape: Shape) -> Shape:
         self._check(in_shape)
         size = self._size((in_shape[0], in_shape[1]))
         if min(size) < 1:
-            raise ValueError(f"Conv2DTranspose: padding {self.padding} crops all of the output of samples {in_shape}.")
+            raise InvalidValueError(
+                f"Conv2DTranspose: padding {self.padding} crops all of the output of samples {in_shape}."
+            )
         return (*size, self.filters)
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
@@ -198,7 +202,7 @@ class Conv2DTranspose(Layer):
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
         W, (oh, ow, _) = p["W"], self.out_shape(x.shape[1:])
         if x.shape[3] != W.shape[2] * self.groups:
-            raise ValueError(
+            raise InvalidValueError(
                 f"Conv2DTranspose(filters={self.filters}, groups={self.groups}) expects x of shape (N, H, W, "
                 f"{W.shape[2] * self.groups}), as its weights {W.shape} say; got {x.shape}. Channels go last."
             )
@@ -226,7 +230,7 @@ class Conv2DTranspose(Layer):
     def _check(self, in_shape: Shape) -> None:
         check_image("Conv2DTranspose", in_shape)
         if in_shape[2] % self.groups:
-            raise ValueError(
+            raise InvalidValueError(
                 f"Conv2DTranspose(groups={self.groups}): the channels must be a multiple of groups; "
                 f"samples are {in_shape}."
             )

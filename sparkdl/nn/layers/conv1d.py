@@ -5,9 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.initializers import HeNormal
-from sparkdl.nn.layer import Array, Ctx, Grads, Initializer, Layer, Params, ParamSpec, Shape
+from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec
 from sparkdl.nn.layers._window import SidePadding, as_image, positive, side_padding
 from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
 from sparkdl.nn.layers.pooling import AvgPool2D, MaxPool2D
@@ -43,7 +45,7 @@ class Conv1D(Layer):
         try:
             _ = self._image
         except ValueError as e:
-            raise ValueError(str(e).replace("Conv2D", "Conv1D")) from None
+            raise InvalidValueError(str(e).replace("Conv2D", "Conv1D")) from None
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return self._image.out_shape(as_image("Conv1D", in_shape))[1:]
@@ -106,7 +108,7 @@ class Conv1DTranspose(Layer):
         try:
             _ = self._image
         except ValueError as e:
-            raise ValueError(str(e).replace("Conv2D", "Conv1D")) from None
+            raise InvalidValueError(str(e).replace("Conv2D", "Conv1D")) from None
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return self._image.out_shape(as_image("Conv1DTranspose", in_shape))[1:]
@@ -218,7 +220,7 @@ def _check_pool(layer: MaxPool1D | AvgPool1D) -> None:
     try:
         _ = layer._image
     except ValueError as e:
-        raise ValueError(str(e).replace("Pool2D", "Pool1D")) from None
+        raise InvalidValueError(str(e).replace("Pool2D", "Pool1D")) from None
 
 
 def _with_row(p: Params) -> dict[str, Any]:

@@ -9,10 +9,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.cost import Cost, sums_of_products
 from sparkdl.nn.gradients import add, place, wanted
 from sparkdl.nn.initializers import HeNormal, Zeros
-from sparkdl.nn.layer import Array, Ctx, Grads, Initializer, Layer, Params, ParamSpec, Shape, priced
+from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, priced
 from sparkdl.nn.layers._window import image_window, positive
 from sparkdl.nn.layers.pooling import AvgPool2D, MaxPool2D
 from sparkdl.ops.norm import channel_sum
@@ -38,7 +40,7 @@ class _Windows(NamedTuple):
         size = (self.depth.out_size((in_shape[0], 1))[0], *self.image.out_size((in_shape[1], in_shape[2])))
         if min(size) < 1:
             extent = (self.depth.extent[0], *self.image.extent)
-            raise ValueError(
+            raise InvalidValueError(
                 f"{layer}: a window of {extent} (depth, height, width) does not fit samples of shape {in_shape}. "
                 f"Use a smaller kernel or dilation, or more padding?"
             )
@@ -69,7 +71,7 @@ class Conv3D(Layer):
         positive("Conv3D", "filters", self.filters)
         positive("Conv3D", "groups", self.groups)
         if self.filters % self.groups:
-            raise ValueError(
+            raise InvalidValueError(
                 f"Conv3D(filters={self.filters}, groups={self.groups}): filters must be a multiple of groups."
             )
         self._windows((1, 1, 1, self.groups))
@@ -85,7 +87,7 @@ class Conv3D(Layer):
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
         W = p["W"]
         if x.ndim != 5 or x.shape[4] != W.shape[3] * self.groups:
-            raise ValueError(
+            raise InvalidValueError(
                 f"Conv3D(filters={self.filters}, groups={self.groups}) expects x of shape (N, D, H, W, "
                 f"{W.shape[3] * self.groups}), as its weights {W.shape} say; got {x.shape}. Channels go last."
             )
@@ -108,7 +110,7 @@ class Conv3D(Layer):
     def _windows(self, in_shape: Shape) -> _Windows:
         _check_volume("Conv3D", in_shape)
         if in_shape[3] % self.groups:
-            raise ValueError(
+            raise InvalidValueError(
                 f"Conv3D(groups={self.groups}): the channels must be a multiple of groups; samples are {in_shape}."
             )
         options = {"kernel": self.kernel, "stride": self.stride, "dilation": self.dilation}
@@ -131,7 +133,7 @@ class _Pool3D(Layer):
         try:
             _ = self._stages
         except ValueError as e:
-            raise ValueError(str(e).replace("Pool2D", "Pool3D")) from None
+            raise InvalidValueError(str(e).replace("Pool2D", "Pool3D")) from None
 
     @property
     @abstractmethod
@@ -197,14 +199,14 @@ class AvgPool3D(_Pool3D):
 
 def _check_volume(layer: str, in_shape: Shape) -> None:
     if len(in_shape) != 4:
-        raise ValueError(f"{layer} expects samples of shape (D, H, W, C); got {tuple(in_shape)}. Reshape first?")
+        raise InvalidValueError(f"{layer} expects samples of shape (D, H, W, C); got {tuple(in_shape)}. Reshape first?")
 
 
 def _triple(layer: str, name: str, value: Any) -> Triple:
     """An integer or three of them as (depth, height, width)."""
     values = tuple(value) if isinstance(value, tuple | list) else (value,) * 3
     if len(values) != 3 or not all(isinstance(n, int | np.integer) and n > 0 for n in values):
-        raise ValueError(f"{layer}: {name} must be an integer >= 1 or three of them; got {value!r}.")
+        raise InvalidValueError(f"{layer}: {name} must be an integer >= 1 or three of them; got {value!r}.")
     return values
 
 
@@ -215,7 +217,7 @@ def _paddings(layer: str, padding: Any) -> tuple[Padding, Padding]:
     sides = tuple(padding) if isinstance(padding, tuple | list) else (padding,) * 3
     pairs: tuple[Any, ...] = tuple(side if isinstance(side, tuple | list) else (side, side) for side in sides)
     if len(pairs) != 3:
-        raise ValueError(
+        raise InvalidValueError(
             f'{layer}: padding must be "same", "valid", p, three numbers or three pairs, (depth, height, width); got '
             f"{padding!r}."
         )

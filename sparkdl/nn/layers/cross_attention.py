@@ -7,10 +7,12 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.cost import Cost, sums_of_products
 from sparkdl.nn.gradients import add_product, place
 from sparkdl.nn.initializers import GlorotUniform, SideBySide, Zeros
-from sparkdl.nn.layer import Array, Ctx, Grads, Initializer, Layer, Params, ParamSpec, Shape, priced
+from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, priced
 from sparkdl.nn.layers._window import check_sequence, counted, marked, positive
 from sparkdl.nn.layers.attention import attending_cost, by_head
 from sparkdl.ops.attention import attention, attention_grad
@@ -54,7 +56,7 @@ class CrossAttention(Layer):
     def out_shape(self, in_shape: Shape) -> Shape:
         check_sequence("CrossAttention", in_shape)
         if in_shape[0] <= self.queries or in_shape[1] % self.heads or in_shape[1] < 1:
-            raise ValueError(
+            raise InvalidValueError(
                 f"CrossAttention(heads={self.heads}, queries={self.queries}) needs more steps than queries, and a "
                 f"width that is a multiple of heads; samples are {tuple(in_shape)}."
             )
@@ -76,7 +78,7 @@ class CrossAttention(Layer):
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _Cache]:
         if x.ndim != 3 or x.shape[2] != len(p["Wo"]):
-            raise ValueError(f"CrossAttention expects x of shape (N, T, {len(p['Wo'])}); got {x.shape}.")
+            raise InvalidValueError(f"CrossAttention expects x of shape (N, T, {len(p['Wo'])}); got {x.shape}.")
         t, _ = self.out_shape(x.shape[1:])
         counts = counted(x, self.mask_value)
         asked, heard = (None, None) if counts is None else (counts[:, :t], counts[:, t:])

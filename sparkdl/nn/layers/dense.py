@@ -7,10 +7,12 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.cost import Cost, sums_of_products
 from sparkdl.nn.gradients import add, add_product, place, wanted
 from sparkdl.nn.initializers import GlorotUniform, Zeros
-from sparkdl.nn.layer import Array, Ctx, Grads, Initializer, Layer, Params, ParamSpec, Shape, priced
+from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, priced
 from sparkdl.ops.int8 import product
 from sparkdl.ops.matmul import matmul
 
@@ -30,16 +32,16 @@ class Dense(Layer):
 
     def __post_init__(self) -> None:
         if not isinstance(self.units, int | np.integer) or self.units < 1:
-            raise ValueError(f"Dense(units={self.units!r}): units must be an integer of at least 1.")
+            raise InvalidValueError(f"Dense(units={self.units!r}): units must be an integer of at least 1.")
         if not isinstance(self.bias, bool | np.bool_):
-            raise ValueError(
+            raise InvalidValueError(
                 f"Dense({self.units}, bias={self.bias!r}): bias is True or False. A layer finds its number of inputs "
                 "itself: give the outputs alone, as in Dense(10)."
             )
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if len(in_shape) not in (1, 2):
-            raise ValueError(
+            raise InvalidValueError(
                 f"Dense(units={self.units}) expects samples of shape (D,), or sequences (T, D); got "
                 f"{tuple(in_shape)}. Flatten first?"
             )
@@ -54,7 +56,7 @@ class Dense(Layer):
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
         W = p["W"]
         if x.ndim not in (2, 3) or x.shape[-1] != len(W):
-            raise ValueError(
+            raise InvalidValueError(
                 f"Dense(units={self.units}) expects x of shape (N, {len(W)}) or (N, T, {len(W)}); got {x.shape}. "
                 f"Flatten first?"
             )

@@ -7,8 +7,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.cost import Cost
-from sparkdl.nn.layer import Array, Ctx, Grads, Layer, Params, Shape
+from sparkdl.nn.layer import Ctx, Grads, Layer, Params
 from sparkdl.ops.dropout import drop
 
 __all__ = ["Dropout", "draw_kept"]
@@ -28,7 +30,7 @@ class Dropout(Layer):
 
     def __post_init__(self) -> None:
         if not 0 <= self.rate <= 1:
-            raise ValueError(f"Dropout(rate={self.rate}): the rate is a probability, in [0, 1].")
+            raise InvalidValueError(f"Dropout(rate={self.rate}): the rate is a probability, in [0, 1].")
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return in_shape
@@ -52,7 +54,9 @@ def draw_kept(rate: float, shape: Shape, ctx: Ctx) -> Array | None:
     if not ctx.train or rate == 0:
         return None
     if ctx.rng is None:
-        raise ValueError(f"Dropout(rate={rate}) draws random numbers in training; pass Ctx(train=True, rng=...).")
+        raise InvalidValueError(
+            f"Dropout(rate={rate}) draws random numbers in training; pass Ctx(train=True, rng=...)."
+        )
     if rate == 1:
         return np.zeros(shape, bool)
     size, least = math.prod(shape), min(round(rate * 2**BITS), 2**BITS - 1)

@@ -7,8 +7,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.initializers import Constant
-from sparkdl.nn.layer import Array, Ctx, Initializer, Layer, Params, ParamSpec, Shape
+from sparkdl.nn.layer import Ctx, Initializer, Layer, Params, ParamSpec
 from sparkdl.nn.layers._window import check_choice
 from sparkdl.ops.elementwise import UNARY_FUNCTIONS, hard_swish, hard_swish_grad
 
@@ -92,7 +94,7 @@ class Clip(Layer):
 
     def __post_init__(self) -> None:
         if not self.limits[0] <= self.limits[1]:
-            raise ValueError(f"{self}: low must be at most high.")
+            raise InvalidValueError(f"{self}: low must be at most high.")
 
     @property
     def limits(self) -> tuple[float, float]:
@@ -138,7 +140,7 @@ class PReLU(Layer):
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if not in_shape:
-            raise ValueError("PReLU expects samples of shape (..., C); got (). Add a channel axis?")
+            raise InvalidValueError("PReLU expects samples of shape (..., C); got (). Add a channel axis?")
         return in_shape
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:

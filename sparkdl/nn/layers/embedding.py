@@ -8,10 +8,12 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import wanted
 from sparkdl.nn.initializers import RandomNormal
-from sparkdl.nn.layer import Array, Ctx, Grads, Initializer, Layer, Params, ParamSpec, Shape
+from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec
 from sparkdl.nn.layers._window import positive
 from sparkdl.ops.embedding import embed, embed_grad
 
@@ -37,7 +39,9 @@ class Embedding(Layer):
         positive("Embedding", "size", self.size)
         positive("Embedding", "dim", self.dim)
         if self.padding_idx is not None and not 0 <= self.padding_idx < self.size:
-            raise ValueError(f"Embedding(padding_idx={self.padding_idx}): must be an index in 0..{self.size - 1}.")
+            raise InvalidValueError(
+                f"Embedding(padding_idx={self.padding_idx}): must be an index in 0..{self.size - 1}."
+            )
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return (*in_shape, self.dim)
@@ -72,7 +76,7 @@ class Embedding(Layer):
     def _indices(self, x: Array) -> Array:
         exact = x.dtype.kind in "iu" or self.size <= 2 ** (np.finfo(x.dtype).nmant + 1)
         if not exact:
-            raise ValueError(
+            raise InvalidValueError(
                 f"Embedding(size={self.size}): {x.dtype} tells integers apart up to 2^{np.finfo(x.dtype).nmant + 1} "
                 f"only. Train in float64, or hash the indices into fewer rows."
             )
@@ -80,7 +84,7 @@ class Embedding(Layer):
             at = x.astype(np.intp)
         bad = np.flatnonzero(~((at == x) & (at >= 0) & (at < self.size)))
         if bad.size:
-            raise ValueError(
+            raise InvalidValueError(
                 f"Embedding(size={self.size}) takes integers in 0..{self.size - 1}; got {x.flat[bad[0]]} "
                 f"({bad.size} of {x.size} are none). Map the values first, or raise size?"
             )

@@ -8,9 +8,11 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.cost import Cost, tree
 from sparkdl.nn.initializers import Ones, Zeros
-from sparkdl.nn.layer import Array, Ctx, Grads, Layer, Params, ParamSpec, Shape, priced
+from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec, priced
 from sparkdl.nn.layers._window import positive
 from sparkdl.ops.layer_norm import group_norm, group_norm_grad, layer_norm, layer_norm_grad, rms_norm, rms_norm_grad
 
@@ -79,7 +81,7 @@ class GroupNorm(Layer):
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if _with_channels(self, in_shape)[-1] % self.groups:
-            raise ValueError(
+            raise InvalidValueError(
                 f"GroupNorm(groups={self.groups}): the channels must be a multiple of groups; samples are "
                 f"{tuple(in_shape)}."
             )
@@ -154,12 +156,14 @@ def _cost(layer: LayerNorm | GroupNorm, in_shape: Shape, rows: int, n: int) -> C
 
 def _check_eps(layer: LayerNorm | GroupNorm | RMSNorm) -> None:
     if not 0 < layer.eps < math.inf:
-        raise ValueError(f"{type(layer).__name__}(eps={layer.eps}): eps must be finite and above 0.")
+        raise InvalidValueError(f"{type(layer).__name__}(eps={layer.eps}): eps must be finite and above 0.")
 
 
 def _with_channels(layer: Layer, in_shape: Shape) -> Shape:
     if not in_shape:
-        raise ValueError(f"{type(layer).__name__} expects samples of shape (..., C); got (). Add a channel axis?")
+        raise InvalidValueError(
+            f"{type(layer).__name__} expects samples of shape (..., C); got (). Add a channel axis?"
+        )
     return in_shape
 
 
@@ -179,7 +183,7 @@ def _gamma(layer: LayerNorm | GroupNorm | RMSNorm, p: Params, x: Array) -> Array
         return np.ones(x.shape[-1], np.result_type(x.dtype, np.float32))  # integers are normalised too
     gamma: Array = p["gamma"]
     if x.ndim < 2 or gamma.shape != x.shape[-1:]:
-        raise ValueError(f"{type(layer).__name__} expects x of shape (N, ..., {len(gamma)}); got {x.shape}.")
+        raise InvalidValueError(f"{type(layer).__name__} expects x of shape (N, ..., {len(gamma)}); got {x.shape}.")
     return gamma
 
 

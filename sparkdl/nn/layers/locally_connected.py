@@ -7,9 +7,11 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.cost import Cost, sums_of_products
 from sparkdl.nn.initializers import EachPlace, HeNormal, Zeros
-from sparkdl.nn.layer import Array, Ctx, Grads, Initializer, Layer, Params, ParamSpec, Shape, priced
+from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, priced
 from sparkdl.nn.layers._window import PairLike, image_window, out_size, positive
 from sparkdl.ops.local import local2d, local2d_grad_data, local2d_grad_weights
 from sparkdl.ops.window import Padding, Window
@@ -51,7 +53,7 @@ class LocallyConnected2D(Layer):
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
         W, win = p["W"], self._window(x.shape[1:])
         if (*out_size("LocallyConnected2D", x.shape[1:], win), x.shape[3]) != (*W.shape[:2], W.shape[4]):
-            raise ValueError(
+            raise InvalidValueError(
                 f"LocallyConnected2D: weights {W.shape} are not those of x {x.shape}; the size of the images is fixed "
                 f"when the parameters are made."
             )

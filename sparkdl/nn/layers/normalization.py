@@ -9,9 +9,11 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.initializers import Ones, Zeros
-from sparkdl.nn.layer import Array, Ctx, Grads, Initializer, Layer, Params, ParamSpec, Shape, priced
+from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, priced
 from sparkdl.nn.layout import is_constant
 from sparkdl.ops.activation import relu_grad
 from sparkdl.ops.norm import batch_norm, batch_norm_grad, batch_norm_grad_sums, mean_var, moment_sums
@@ -49,13 +51,13 @@ class BatchNorm(Layer):
 
     def __post_init__(self) -> None:
         if not 0 <= self.momentum <= 1:
-            raise ValueError(f"BatchNorm(momentum={self.momentum}): the share of the old average is in [0, 1].")
+            raise InvalidValueError(f"BatchNorm(momentum={self.momentum}): the share of the old average is in [0, 1].")
         if not 0 < self.eps < np.inf:
-            raise ValueError(f"BatchNorm(eps={self.eps}): eps must be finite and above 0.")
+            raise InvalidValueError(f"BatchNorm(eps={self.eps}): eps must be finite and above 0.")
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if not in_shape:
-            raise ValueError("BatchNorm expects samples of shape (..., C); got (). Add a channel axis?")
+            raise InvalidValueError("BatchNorm expects samples of shape (..., C); got (). Add a channel axis?")
         return in_shape
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
@@ -70,7 +72,7 @@ class BatchNorm(Layer):
         """`forward`, followed by a ReLU if so asked."""
         running = p["mean"], p["var"]
         if x.ndim < 2 or x.shape[-1:] != running[0].shape:
-            raise ValueError(f"BatchNorm expects x of shape (N, ..., {len(p['mean'])}); got {x.shape}.")
+            raise InvalidValueError(f"BatchNorm expects x of shape (N, ..., {len(p['mean'])}); got {x.shape}.")
         x = np.ascontiguousarray(x, running[0].dtype)
         mean, var = running
         n = x.size // x.shape[-1]

@@ -7,9 +7,11 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.initializers import RandomNormal
-from sparkdl.nn.layer import Array, Ctx, Initializer, Layer, Params, ParamSpec, Shape
+from sparkdl.nn.layer import Ctx, Initializer, Layer, Params, ParamSpec
 
 __all__ = ["Expand", "Parameter"]
 
@@ -62,7 +64,9 @@ class Expand(Layer):
     def out_shape(self, in_shape: Shape) -> Shape:
         old, new = (1,) * (len(self.shape) - len(in_shape)) + tuple(in_shape), tuple(self.shape)
         if len(old) != len(new) or any(a not in (1, b) for a, b in zip(old, new, strict=True)):
-            raise ValueError(f"Expand({self.shape}) repeats along axes of length 1; samples are {tuple(in_shape)}.")
+            raise InvalidValueError(
+                f"Expand({self.shape}) repeats along axes of length 1; samples are {tuple(in_shape)}."
+            )
         return new
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Shape]:
@@ -85,5 +89,5 @@ class Expand(Layer):
 def _sizes(layer: str, shape: Sequence[int]) -> Shape:
     sizes = tuple(shape) if isinstance(shape, Sequence) else (shape,)
     if not all(isinstance(n, int | np.integer) and n > 0 for n in sizes):
-        raise ValueError(f"{layer}(shape={shape!r}): sizes are integers of at least 1.")
+        raise InvalidValueError(f"{layer}(shape={shape!r}): sizes are integers of at least 1.")
     return tuple(int(n) for n in sizes)

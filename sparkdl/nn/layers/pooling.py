@@ -10,8 +10,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.cost import Cost, tree
-from sparkdl.nn.layer import Array, Ctx, Grads, Layer, Params, Shape, priced
+from sparkdl.nn.layer import Ctx, Grads, Layer, Params, priced
 from sparkdl.nn.layers._window import PairLike, as_image, check_image, counted, image_window, out_size, positive
 from sparkdl.ops.adaptive import adaptive_avg, adaptive_avg_grad, adaptive_max, adaptive_max_grad, bounds
 from sparkdl.ops.pool import avg_pool, avg_pool_grad, coverage, largest, max_pool, max_pool_grad
@@ -51,7 +53,7 @@ class MaxPool2D(Layer):
         win, _ = _window(self, in_shape)
         size = out_size("MaxPool2D", in_shape, win)
         if win.dilation != (1, 1) and not coverage((in_shape[0], in_shape[1]), win).all():
-            raise ValueError(
+            raise InvalidValueError(
                 f"MaxPool2D: with dilation {win.dilation} and padding {win.pads} some windows miss samples of shape "
                 f"{tuple(in_shape)}. Use less of both?"
             )
@@ -126,7 +128,9 @@ class GlobalAvgPool(Layer):
         if len(in_shape) not in (2, 4):
             check_image("GlobalAvgPool", in_shape)
         if len(in_shape) != 2 and self.mask_value is not None:
-            raise ValueError(f"GlobalAvgPool(mask_value={self.mask_value}) takes sequences (T, C); got {in_shape}.")
+            raise InvalidValueError(
+                f"GlobalAvgPool(mask_value={self.mask_value}) takes sequences (T, C); got {in_shape}."
+            )
         return in_shape[-1:]
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Shape, Array | None]]:
@@ -159,7 +163,7 @@ def _window(layer: MaxPool2D | AvgPool2D, in_shape: Shape) -> tuple[Window, Pads
     dilation = layer.dilation if isinstance(layer, MaxPool2D) else 1
     win = image_window(name, in_shape, size, stride, layer.padding, dilation)
     if any(2 * max(pads) > k for pads, k in zip(win.pads, win.extent, strict=True)):
-        raise ValueError(
+        raise InvalidValueError(
             f"{name}: padding must be at most half the size, or a window could miss the image; "
             f"got padding {win.pads} with size {win.extent}."
         )

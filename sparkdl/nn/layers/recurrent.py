@@ -16,10 +16,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.cost import Cost, sums_of_products
 from sparkdl.nn.gradients import add_product, place, wanted
 from sparkdl.nn.initializers import GlorotUniform, Orthogonal, SideBySide, Zeros
-from sparkdl.nn.layer import Array, Ctx, Grads, Initializer, Layer, Params, ParamSpec, Shape, priced
+from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, priced
 from sparkdl.nn.layers._window import check_sequence, counted, positive
 from sparkdl.nn.layers.dropout import Dropout, draw_kept
 from sparkdl.ops.dropout import drop
@@ -250,7 +252,7 @@ class _Recurrent(Layer):
             positive(name, "truncate", self.truncate)
         Dropout(self.dropout)  # checks the rate
         if self.dropout and self.layers == 1:
-            raise ValueError(
+            raise InvalidValueError(
                 f"{name}(dropout={self.dropout}) acts between layers, but layers is 1. Put Dropout after it?"
             )
 
@@ -262,7 +264,9 @@ class _Recurrent(Layer):
     def out_shape(self, in_shape: Shape) -> Shape:
         check_sequence(type(self).__name__, in_shape)
         if in_shape[0] < 1:
-            raise ValueError(f"{type(self).__name__} needs sequences of at least one step; samples are {in_shape}.")
+            raise InvalidValueError(
+                f"{type(self).__name__} needs sequences of at least one step; samples are {in_shape}."
+            )
         width = self._width
         return (in_shape[0], width) if self.return_sequences else (width,)
 
@@ -290,7 +294,7 @@ class _Recurrent(Layer):
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, list[list[_Pass]]]:
         W = p["l0"]["W"]
         if x.ndim != 3 or x.shape[2] != len(W):
-            raise ValueError(f"{type(self).__name__} expects x of shape (N, T, {len(W)}); got {x.shape}.")
+            raise InvalidValueError(f"{type(self).__name__} expects x of shape (N, T, {len(W)}); got {x.shape}.")
         self.out_shape(x.shape[1:])
         seq = np.ascontiguousarray(x.transpose(1, 0, 2), W.dtype)
         counts = counted(seq, self.mask_value)

@@ -8,8 +8,10 @@ from typing import Literal, get_args
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.cost import Cost
-from sparkdl.nn.layer import Array, Ctx, Grads, Layer, Params, Shape, priced
+from sparkdl.nn.layer import Ctx, Grads, Layer, Params, priced
 from sparkdl.nn.layers._window import PairLike, check_choice, check_image
 from sparkdl.ops.pad import crop2d, pad2d
 from sparkdl.ops.resample import bilinear, bilinear_grad, nearest, nearest_grad
@@ -62,7 +64,7 @@ class Crop2D(Layer):
         rows, cols = _sides("Crop2D", self.crop)
         h, w = in_shape[0] - sum(rows), in_shape[1] - sum(cols)
         if min(h, w) < 1:
-            raise ValueError(f"Crop2D(crop={self.crop}) leaves nothing of samples of shape {tuple(in_shape)}.")
+            raise InvalidValueError(f"Crop2D(crop={self.crop}) leaves nothing of samples of shape {tuple(in_shape)}.")
         return h, w, in_shape[2]
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, None]:
@@ -85,11 +87,11 @@ class PadChannels(Layer):
 
     def __post_init__(self) -> None:
         if not all(isinstance(n, int | np.integer) and n >= 0 for n in (self.before, self.after)):
-            raise ValueError(f"{self}: the numbers of new channels must be integers of at least 0.")
+            raise InvalidValueError(f"{self}: the numbers of new channels must be integers of at least 0.")
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if not in_shape:
-            raise ValueError("PadChannels expects samples of shape (..., C); got (). Add a channel axis?")
+            raise InvalidValueError("PadChannels expects samples of shape (..., C); got (). Add a channel axis?")
         return (*in_shape[:-1], self.before + in_shape[-1] + self.after)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, None]:
@@ -144,7 +146,7 @@ def _sides(layer: str, sides: Padding) -> Pads:
     """p, (ph, pw) or ((top, bottom), (left, right)) -> the last of these. Raises ValueError for anything else."""
     try:
         if isinstance(sides, str):
-            raise ValueError(f"sides must be numbers of pixels; got {sides!r}")
+            raise InvalidValueError(f"sides must be numbers of pixels; got {sides!r}")
         return resolve_padding(sides, (1, 1), (1, 1), (1, 1))
     except ValueError as e:
-        raise ValueError(f"{layer}: {e}.") from None
+        raise InvalidValueError(f"{layer}: {e}.") from None

@@ -13,8 +13,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.cost import Cost, tree
-from sparkdl.nn.layer import Array, Ctx, Grads, Layer, Params, Shape, priced
+from sparkdl.nn.layer import Ctx, Grads, Layer, Params, priced
 from sparkdl.nn.layers._window import check_choice
 
 __all__ = ["Flatten", "Pad", "Permute", "Reduce", "Reshape", "Slice", "Take"]
@@ -47,15 +49,19 @@ class Reshape(Layer):
     def __post_init__(self) -> None:
         shape = self.shape if isinstance(self.shape, Sequence) else (self.shape,)
         if not all(isinstance(n, int | np.integer) for n in shape) or min(shape, default=1) < -1 or 0 in shape:
-            raise ValueError(f"Reshape(shape={self.shape!r}): sizes are integers of at least 1, or -1 for one of them.")
+            raise InvalidValueError(
+                f"Reshape(shape={self.shape!r}): sizes are integers of at least 1, or -1 for one of them."
+            )
         if list(shape).count(-1) > 1:
-            raise ValueError(f"Reshape(shape={self.shape!r}): only one size can be inferred.")
+            raise InvalidValueError(f"Reshape(shape={self.shape!r}): only one size can be inferred.")
         object.__setattr__(self, "shape", tuple(int(n) for n in shape))
 
     def out_shape(self, in_shape: Shape) -> Shape:
         size, known = math.prod(in_shape), math.prod(n for n in self.shape if n != -1)
         if size % known if -1 in self.shape else size != known:
-            raise ValueError(f"Reshape({self.shape}) does not fit the {size} entries of samples {tuple(in_shape)}.")
+            raise InvalidValueError(
+                f"Reshape({self.shape}) does not fit the {size} entries of samples {tuple(in_shape)}."
+            )
         return tuple(size // known if n == -1 else n for n in self.shape)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Shape]:
@@ -79,12 +85,16 @@ class Permute(Layer):
 
     def __post_init__(self) -> None:
         if not isinstance(self.order, Sequence) or sorted(self.order) != list(range(len(self.order))):
-            raise ValueError(f"Permute(order={self.order!r}): must name each axis of a sample once, counted from 0.")
+            raise InvalidValueError(
+                f"Permute(order={self.order!r}): must name each axis of a sample once, counted from 0."
+            )
         object.__setattr__(self, "order", tuple(int(i) for i in self.order))
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if len(in_shape) != len(self.order):
-            raise ValueError(f"Permute({self.order}) expects {len(self.order)} axes; samples are {tuple(in_shape)}.")
+            raise InvalidValueError(
+                f"Permute({self.order}) expects {len(self.order)} axes; samples are {tuple(in_shape)}."
+            )
         return tuple(in_shape[i] for i in self.order)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, None]:
@@ -110,12 +120,12 @@ class Slice(Layer):
 
     def __post_init__(self) -> None:
         if self.step == 0:
-            raise ValueError(f"{self}: the step must not be 0.")
+            raise InvalidValueError(f"{self}: the step must not be 0.")
 
     def out_shape(self, in_shape: Shape) -> Shape:
         n = len(range(_length(self, self.axis, in_shape))[self._range])
         if n == 0:
-            raise ValueError(f"{self} leaves nothing of samples of shape {tuple(in_shape)}.")
+            raise InvalidValueError(f"{self} leaves nothing of samples of shape {tuple(in_shape)}.")
         return _with(in_shape, self.axis, n)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Shape]:
@@ -145,12 +155,12 @@ class Take(Layer):
     def __post_init__(self) -> None:
         object.__setattr__(self, "indices", tuple(int(i) for i in self.indices))
         if not self.indices or min(self.indices) < 0:
-            raise ValueError(f"{self}: needs indices, counted from 0.")
+            raise InvalidValueError(f"{self}: needs indices, counted from 0.")
 
     def out_shape(self, in_shape: Shape) -> Shape:
         n = _length(self, self.axis, in_shape)
         if max(self.indices) >= n:
-            raise ValueError(f"{self}: axis {self.axis} of samples {tuple(in_shape)} has {n} entries.")
+            raise InvalidValueError(f"{self}: axis {self.axis} of samples {tuple(in_shape)} has {n} entries.")
         return _with(in_shape, self.axis, len(self.indices))
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Shape]:
@@ -177,7 +187,7 @@ class Pad(Layer):
 
     def __post_init__(self) -> None:
         if min(self.before, self.after) < 0:
-            raise ValueError(f"{self}: the numbers of new entries must be at least 0.")
+            raise InvalidValueError(f"{self}: the numbers of new entries must be at least 0.")
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return _with(in_shape, self.axis, self.before + _length(self, self.axis, in_shape) + self.after)
@@ -197,7 +207,7 @@ class Pad(Layer):
 
 def _length(layer: Layer, axis: int, in_shape: Shape) -> int:
     if not 0 <= axis < len(in_shape):
-        raise ValueError(f"{layer}: samples of shape {tuple(in_shape)} have no axis {axis}; axes count from 0.")
+        raise InvalidValueError(f"{layer}: samples of shape {tuple(in_shape)} have no axis {axis}; axes count from 0.")
     return in_shape[axis]
 
 
@@ -225,11 +235,11 @@ class Reduce(Layer):
         axes = self.axes if isinstance(self.axes, Sequence) else (self.axes,)
         object.__setattr__(self, "axes", tuple(sorted(int(axis) for axis in axes)))
         if not self.axes or self.axes[0] < 0 or len(set(self.axes)) < len(self.axes):
-            raise ValueError(f"{self}: the axes must be named once each, counted from 0.")
+            raise InvalidValueError(f"{self}: the axes must be named once each, counted from 0.")
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if self.axes[-1] >= len(in_shape):
-            raise ValueError(f"{self}: samples of shape {tuple(in_shape)} have no axis {self.axes[-1]}.")
+            raise InvalidValueError(f"{self}: samples of shape {tuple(in_shape)} have no axis {self.axes[-1]}.")
         return tuple(n for i, n in enumerate(in_shape) if i not in self.axes)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:

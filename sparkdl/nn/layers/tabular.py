@@ -9,11 +9,13 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input, Inputs
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import add, place
 from sparkdl.nn.initializers import RandomNormal
-from sparkdl.nn.layer import Array, Ctx, Layer, Params, ParamSpec, Shape, priced
+from sparkdl.nn.layer import Ctx, Layer, Params, ParamSpec, priced
 from sparkdl.nn.layers._window import positive
 from sparkdl.ops.embedding import embed, embed_grad
 from sparkdl.ops.piecewise import piecewise, piecewise_grad
@@ -66,11 +68,11 @@ class TableEmbedding(Layer):
         object.__setattr__(self, "inputs", tuple(self.inputs))
         positive("TableEmbedding", "dim", self.dim)
         if not self.inputs:
-            raise ValueError("TableEmbedding needs at least one input.")
+            raise InvalidValueError("TableEmbedding needs at least one input.")
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if tuple(in_shape) != tuple(Inputs(self.inputs)):
-            raise ValueError(
+            raise InvalidValueError(
                 f"TableEmbedding takes samples of shape {tuple(Inputs(self.inputs))}, the parts "
                 f"{', '.join(part.name for part in self.inputs)}; got {tuple(in_shape)}."
             )

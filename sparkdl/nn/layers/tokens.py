@@ -10,11 +10,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input, Inputs
 from sparkdl.nn.cost import Cost, sums_of_products
 from sparkdl.nn.gradients import add
 from sparkdl.nn.initializers import RandomNormal, Zeros
-from sparkdl.nn.layer import Array, Ctx, Grads, Initializer, Layer, Params, ParamSpec, Shape, priced
+from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, priced
 from sparkdl.nn.layers._window import positive
 from sparkdl.nn.layers.tabular import TableEmbedding
 from sparkdl.ops.embedding import embed, embed_grad
@@ -46,12 +48,12 @@ class FeatureTokens(Layer):
         object.__setattr__(self, "inputs", tuple(self.inputs))
         positive("FeatureTokens", "dim", self.dim)
         if not self.inputs:
-            raise ValueError("FeatureTokens needs at least one input.")
+            raise InvalidValueError("FeatureTokens needs at least one input.")
 
     def out_shape(self, in_shape: Shape) -> Shape:
         expected = tuple(Inputs(self.inputs))
         if tuple(in_shape) != expected:
-            raise ValueError(f"FeatureTokens takes samples of shape {expected}; got {tuple(in_shape)}.")
+            raise InvalidValueError(f"FeatureTokens takes samples of shape {expected}; got {tuple(in_shape)}.")
         return len(self.inputs), self.dim
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
@@ -141,11 +143,11 @@ class ListTokens(Layer):
     def __post_init__(self) -> None:
         positive("ListTokens", "dim", self.dim)
         if len(self.part.shape) != (1 if self.part.size else 2):
-            raise ValueError(f"ListTokens takes lists of categories (L,), or of steps (L, s); got {self.part}.")
+            raise InvalidValueError(f"ListTokens takes lists of categories (L,), or of steps (L, s); got {self.part}.")
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if tuple(in_shape) != (self.part.width,):
-            raise ValueError(f"ListTokens takes samples of shape ({self.part.width},); got {tuple(in_shape)}.")
+            raise InvalidValueError(f"ListTokens takes samples of shape ({self.part.width},); got {tuple(in_shape)}.")
         return self.part.shape[0], self.dim
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:

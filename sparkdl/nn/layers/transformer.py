@@ -7,9 +7,11 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.containers.sequential import Child, Container, Sequential, run_backward, run_forward
 from sparkdl.nn.cost import Cost
-from sparkdl.nn.layer import Array, Ctx, Grads, Layer, Params, Shape
+from sparkdl.nn.layer import Ctx, Grads, Layer, Params
 from sparkdl.nn.layers._window import check_sequence, counted, marked, positive
 from sparkdl.nn.layers.activation import GELU
 from sparkdl.nn.layers.attention import MultiHeadAttention
@@ -48,7 +50,9 @@ class TransformerBlock(Container):
             positive("TransformerBlock", "hidden", self.hidden)
         Dropout(self.dropout)  # checks the rate
         if not isinstance(self.activation, Layer):
-            raise ValueError(f"TransformerBlock(activation={self.activation!r}): must be a layer, such as GELU().")
+            raise InvalidValueError(
+                f"TransformerBlock(activation={self.activation!r}): must be a layer, such as GELU()."
+            )
 
     def children(self, in_shape: Shape) -> Iterator[Child]:
         check_sequence("TransformerBlock", in_shape)

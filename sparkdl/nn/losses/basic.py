@@ -6,12 +6,15 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import numpy as np
+from typing_extensions import Self
 
-from sparkdl.nn.layer import Array, Shape, check_complete
-from sparkdl.nn.losses.class_weights import BALANCED, ClassWeights, Label, check_weights, weigh_classes
+from sparkdl._typing import Array, Label, Shape
+from sparkdl.errors import InvalidValueError
+from sparkdl.nn.layer import check_complete
+from sparkdl.nn.losses.class_weights import BALANCED, ClassWeights, check_weights, weigh_classes
 from sparkdl.ops.activation import sigmoid
 from sparkdl.ops.softmax import cross_entropy, softmax
 
@@ -104,7 +107,7 @@ class SoftmaxCrossEntropy(Loss):
 
     def __post_init__(self) -> None:
         if not 0 <= self.label_smoothing <= 1:
-            raise ValueError(
+            raise InvalidValueError(
                 f"SoftmaxCrossEntropy(label_smoothing={self.label_smoothing}): the share of the uniform distribution "
                 f"must lie in [0, 1]."
             )
@@ -126,7 +129,7 @@ class SoftmaxCrossEntropy(Loss):
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         check_classes("SoftmaxCrossEntropy", out_shape, classes, target_shape)
         if self.class_weights not in (None, BALANCED) and len(self.class_weights) != out_shape[0]:
-            raise ValueError(
+            raise InvalidValueError(
                 f"SoftmaxCrossEntropy has {len(self.class_weights)} class_weights for {out_shape[0]} outputs; "
                 f"give one for each class."
             )
@@ -168,7 +171,9 @@ class ElementwiseLoss(Loss):
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         self.check(z.shape[1:], target_shape=y.shape[1:])
         if len(y) != len(z):
-            raise ValueError(f"{type(self).__name__} needs one target for each row; got {len(y)} for {len(z)} rows.")
+            raise InvalidValueError(
+                f"{type(self).__name__} needs one target for each row; got {len(y)} for {len(z)} rows."
+            )
         return weighted_sums(*self.terms(z, y.astype(z.dtype, copy=False).reshape(z.shape)), w)
 
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
@@ -177,7 +182,7 @@ class ElementwiseLoss(Loss):
         if tuple(target_shape) == () and tuple(out_shape) == (1,):
             return
         end = f" End it in Dense({math.prod(target_shape)})." if len(target_shape) < 2 else ""
-        raise ValueError(
+        raise InvalidValueError(
             f"{type(self).__name__} compares outputs and targets entry by entry; the net gives {tuple(out_shape)} a "
             f"row, the target has {tuple(target_shape)}.{end}"
         )
@@ -196,7 +201,7 @@ class BinaryCrossEntropy(ElementwiseLoss):
     def terms(self, z: Array, y: Array) -> tuple[Array, Array]:
         bad = np.flatnonzero(~((y >= 0) & (y <= 1)))  # also finds NaN
         if bad.size:
-            raise ValueError(
+            raise InvalidValueError(
                 f"BinaryCrossEntropy takes targets in [0, 1]; got {y.flat[bad[0]]}, and {bad.size} such in the batch. "
                 f"For more than two classes use SoftmaxCrossEntropy."
             )
@@ -244,7 +249,7 @@ class Huber(ElementwiseLoss):
 
     def __post_init__(self) -> None:
         if not 0 < self.delta < math.inf:
-            raise ValueError(f"Huber(delta={self.delta}): delta must be finite and above 0.")
+            raise InvalidValueError(f"Huber(delta={self.delta}): delta must be finite and above 0.")
 
     def terms(self, z: Array, y: Array) -> tuple[Array, Array]:
         r = z - y
@@ -270,7 +275,7 @@ def row_weights(w: Array | None, rows: int) -> Array:
     if w is None:
         return np.ones(rows)
     if w.shape != (rows,):
-        raise ValueError(f"Sample weights must have shape ({rows},), one for each row; got {w.shape}.")
+        raise InvalidValueError(f"Sample weights must have shape ({rows},), one for each row; got {w.shape}.")
     return w.astype(np.float64, copy=False)
 
 
@@ -279,12 +284,12 @@ def check_classes(loss: str, out_shape: Shape, classes: int | None = None, targe
     expected = "K >= 2" if classes is None else f"K = {classes}, the number of classes"
     if len(out_shape) != 1 or out_shape[0] < 2 or (classes is not None and out_shape[0] != classes):
         first = "Flatten first, or pool, and end" if len(out_shape) > 1 else "End"
-        raise ValueError(
+        raise InvalidValueError(
             f"{loss} needs outputs of shape (K,) with {expected}; the net gives {tuple(out_shape)}. "
             f"{first} it in Dense({classes or 'K'})."
         )
     if target_shape:
-        raise ValueError(
+        raise InvalidValueError(
             f"{loss} takes one class index for each row, y (N,); got (N, "
             f"{', '.join(map(str, target_shape))}). Take the argmax of one-hot targets, or drop axes of length 1."
         )
@@ -293,12 +298,12 @@ def check_classes(loss: str, out_shape: Shape, classes: int | None = None, targe
 def kept_labels(loss: str, y: Array, rows: int, classes: int, ignore_index: int | None = None) -> Array:
     """Mask (N,) of the rows that count. Raises ValueError where a label is neither a class nor `ignore_index`."""
     if y.shape != (rows,) or not np.issubdtype(y.dtype, np.integer):
-        raise ValueError(f"{loss} needs integer labels y ({rows},); got {y.dtype} of shape {y.shape}.")
+        raise InvalidValueError(f"{loss} needs integer labels y ({rows},); got {y.dtype} of shape {y.shape}.")
     kept = np.ones(rows, bool) if ignore_index is None else y != ignore_index
     bad = np.flatnonzero(kept & ((y < 0) | (y >= classes)))
     if bad.size:
         ignored = "" if ignore_index is None else f" or ignore_index = {ignore_index}"
-        raise ValueError(
+        raise InvalidValueError(
             f"Labels must be classes 0..{classes - 1}{ignored}; row {bad[0]} has {y[bad[0]]} "
             f"({bad.size} of {rows} rows are out of range). Map the labels, or widen the net's output."
         )

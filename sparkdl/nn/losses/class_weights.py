@@ -6,9 +6,11 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
+from sparkdl._typing import Label
+from sparkdl.errors import InvalidValueError
+
 __all__ = ["BALANCED", "ClassWeights", "Label", "check_weights", "weigh_classes"]
 
-Label = bool | int | float | str
 ClassWeights = Sequence[float] | Mapping[Any, float] | Sequence[tuple[Label, float]] | Literal["balanced"]
 
 BALANCED = "balanced"
@@ -32,7 +34,7 @@ def check_weights(loss: str, given: Any) -> Any:
     except (TypeError, ValueError):
         kept = ()
     if not kept or not all(0 <= (item[1] if isinstance(item, tuple) else item) < math.inf for item in kept):
-        raise ValueError(
+        raise InvalidValueError(
             f"{loss}(class_weights={given!r}): must be finite and at least 0, one for each class, or for each label "
             f'such as {{"spam": 5.0, "ham": 1.0}}, or "balanced".'
         )
@@ -46,7 +48,7 @@ def weigh_classes(loss: str, kept: Any, classes: Sequence[Any], counts: Sequence
     """
     if kept == BALANCED:
         if counts is None:
-            raise ValueError(
+            raise InvalidValueError(
                 f'{loss}(class_weights="balanced") needs to know how many rows each class has, and nobody has counted '
                 f"them. Give the weights of the labels, as {{label: weight}}."
             )
@@ -58,13 +60,13 @@ def weigh_classes(loss: str, kept: Any, classes: Sequence[Any], counts: Sequence
     for given, weight in kept:
         label = _as_type_of(classes[0], given)
         if label not in classes:
-            raise ValueError(f"{loss} weighs the label {given!r}, which is none of the classes {_few(classes)}.")
+            raise InvalidValueError(f"{loss} weighs the label {given!r}, which is none of the classes {_few(classes)}.")
         if label in found:
-            raise ValueError(f"{loss} weighs the label {label!r} twice.")
+            raise InvalidValueError(f"{loss} weighs the label {label!r} twice.")
         found[label] = weight
     missing = [label for label in classes if label not in found]
     if missing:
-        raise ValueError(f"{loss} needs a weight for each class; it has none for {_few(missing)}.")
+        raise InvalidValueError(f"{loss} needs a weight for each class; it has none for {_few(missing)}.")
     return tuple(found[label] for label in classes)
 
 

@@ -9,7 +9,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from sparkdl.nn.layer import Array, Shape
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.losses.basic import MSE, ElementwiseLoss, Loss, row_weights
 from sparkdl.nn.losses.margin import check_unread
 
@@ -32,12 +33,14 @@ class Reconstruction(Loss):
 
     def __post_init__(self) -> None:
         if not isinstance(self.loss, ElementwiseLoss):
-            raise ValueError(f"Reconstruction(loss={self.loss!r}) compares entry by entry; take MSE() or its like.")
+            raise InvalidValueError(
+                f"Reconstruction(loss={self.loss!r}) compares entry by entry; take MSE() or its like."
+            )
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         self.check(z.shape[1:], target_shape=y.shape[1:])
         if len(y) != len(z):
-            raise ValueError(f"Reconstruction needs a y of {len(z)} rows; got {len(y)}.")
+            raise InvalidValueError(f"Reconstruction needs a y of {len(z)} rows; got {len(y)}.")
         half = z.shape[1] // 2
         # The input is a constant here, though a part of z: no gradient goes to where it comes from.
         loss, weight, dz = self.loss(z[:, :half], z[:, half:], w)
@@ -49,7 +52,7 @@ class Reconstruction(Loss):
 
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         if len(out_shape) != 1 or out_shape[0] % 2:
-            raise ValueError(
+            raise InvalidValueError(
                 f"Reconstruction needs outputs of shape (2 S,): the reconstruction and the input; the net gives "
                 f"{tuple(out_shape)}. Make it a Graph with both as outputs."
             )
@@ -79,12 +82,12 @@ class Joint(Loss):
         losses, shapes = tuple(self.losses), tuple(tuple(s) for s in self.shapes)
         weights = (1.0,) * len(losses) if self.weights is None else tuple(float(c) for c in self.weights)
         if not losses or not len(losses) == len(shapes) == len(weights):
-            raise ValueError(
+            raise InvalidValueError(
                 f"Joint needs a shape and a weight for each loss; got {len(losses)} losses, {len(shapes)} shapes, "
                 f"{len(weights)} weights."
             )
         if not all(0 <= c < math.inf for c in weights):
-            raise ValueError(f"Joint(weights={weights}): must be finite and at least 0.")
+            raise InvalidValueError(f"Joint(weights={weights}): must be finite and at least 0.")
         for name, value in (("losses", losses), ("shapes", shapes)):
             object.__setattr__(self, name, value)
         object.__setattr__(self, "weights", None if self.weights is None else weights)
@@ -94,7 +97,7 @@ class Joint(Loss):
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         self.check(z.shape[1:], target_shape=y.shape[1:])
         if len(y) != len(z):
-            raise ValueError(f"Joint needs one row of targets for each row; got {len(y)} for {len(z)}.")
+            raise InvalidValueError(f"Joint needs one row of targets for each row; got {len(y)} for {len(z)}.")
         total, dz = 0.0, np.empty_like(z)
         for (loss, shape, weight), at, there in zip(self._parts(), self._cuts(), self._target_cuts(), strict=True):
             target = y[:, there]
@@ -118,9 +121,11 @@ class Joint(Loss):
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         size, width = self._cuts()[-1].stop, self._target_cuts()[-1].stop
         if tuple(out_shape) != (size,):
-            raise ValueError(f"Joint needs outputs of shape ({size},), those of {self.shapes}; got {tuple(out_shape)}.")
+            raise InvalidValueError(
+                f"Joint needs outputs of shape ({size},), those of {self.shapes}; got {tuple(out_shape)}."
+            )
         if target_shape is not None and tuple(target_shape) != (width,):
-            raise ValueError(
+            raise InvalidValueError(
                 f"Joint needs targets of shape ({width},), one after the other; got {tuple(target_shape)}."
             )
 

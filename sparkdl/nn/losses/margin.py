@@ -8,7 +8,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from sparkdl.nn.layer import Array, Shape
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.losses.basic import ElementwiseLoss, Loss, check_classes, kept_labels, row_weights
 from sparkdl.ops.activation import sigmoid
 from sparkdl.ops.softmax import softmax
@@ -26,7 +27,9 @@ class Rowwise(Loss):
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         self.check(z.shape[1:], target_shape=y.shape[1:])
         if len(y) != len(z):
-            raise ValueError(f"{type(self).__name__} needs one target for each row; got {len(y)} for {len(z)} rows.")
+            raise InvalidValueError(
+                f"{type(self).__name__} needs one target for each row; got {len(y)} for {len(z)} rows."
+            )
         w = row_weights(w, len(z))
         loss, dz = self.rows(z, y)
         dz *= w.astype(z.dtype).reshape(-1, *[1] * (z.ndim - 1))
@@ -90,7 +93,7 @@ class BinaryHinge(ElementwiseLoss):
     def terms(self, z: Array, y: Array) -> tuple[Array, Array]:
         bad = np.flatnonzero((y != 0) & (y != 1))
         if bad.size:
-            raise ValueError(
+            raise InvalidValueError(
                 f"BinaryHinge takes targets 0 and 1; got {y.flat[bad[0]]}, and {bad.size} such in the batch."
             )
         sign = 2 * y - 1
@@ -136,7 +139,9 @@ class Triplet(Rowwise):
 
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         if not out_shape or math.prod(out_shape) % 3 or (len(out_shape) > 1 and out_shape[0] != 3):
-            raise ValueError(f"Triplet needs outputs of shape (3 D,) or (3, ...); the net gives {tuple(out_shape)}.")
+            raise InvalidValueError(
+                f"Triplet needs outputs of shape (3 D,) or (3, ...); the net gives {tuple(out_shape)}."
+            )
         check_unread("Triplet", target_shape)
 
     def _distance(self, d: Array) -> tuple[Array, Array]:
@@ -151,9 +156,13 @@ class Triplet(Rowwise):
 def check_unread(loss: str, target_shape: Shape | None) -> None:
     """Raise ValueError unless the targets that a loss does not read are one number a row."""
     if target_shape:
-        raise ValueError(f"{loss} reads no targets; give any column of numbers, y (N,), not of {tuple(target_shape)}.")
+        raise InvalidValueError(
+            f"{loss} reads no targets; give any column of numbers, y (N,), not of {tuple(target_shape)}."
+        )
 
 
 def _check_margin(loss: Hinge | BinaryHinge | Triplet) -> None:
     if not 0 <= loss.margin < math.inf:
-        raise ValueError(f"{type(loss).__name__}(margin={loss.margin}): the margin must be finite and at least 0.")
+        raise InvalidValueError(
+            f"{type(loss).__name__}(margin={loss.margin}): the margin must be finite and at least 0."
+        )

@@ -9,9 +9,11 @@ from functools import cached_property
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.containers.graph import Graph
 from sparkdl.nn.containers.sequential import Sequential
-from sparkdl.nn.layer import Array, Layer, Shape
+from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.batch_ensemble import MemberDense, MemberMean
 from sparkdl.nn.layers.conv import Conv2D
 from sparkdl.nn.layers.conv1d import Conv1D
@@ -44,9 +46,11 @@ class Standardized(Loss):
     def __post_init__(self) -> None:
         mean, std = tuple(map(float, self.mean)), tuple(map(float, self.std))
         if not (isinstance(self.loss, ElementwiseLoss) and self.loss.of_errors):
-            raise ValueError(f"Standardized takes a loss of errors z - y, such as MSE; got {self.loss}.")
+            raise InvalidValueError(f"Standardized takes a loss of errors z - y, such as MSE; got {self.loss}.")
         if len(mean) != len(std) or not mean or not all(map(math.isfinite, mean + std)) or min(std) <= 0:
-            raise ValueError(f"Standardized takes as many finite means as deviations above 0; got {mean} and {std}.")
+            raise InvalidValueError(
+                f"Standardized takes as many finite means as deviations above 0; got {mean} and {std}."
+            )
         object.__setattr__(self, "mean", mean)
         object.__setattr__(self, "std", std)
         object.__setattr__(self, "unit", float(self._units.mean()))
@@ -54,7 +58,7 @@ class Standardized(Loss):
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         self.check(z.shape[1:], target_shape=y.shape[1:])
         if len(y) != len(z):
-            raise ValueError(f"Standardized takes a target for each of the {len(z)} rows; got {len(y)}.")
+            raise InvalidValueError(f"Standardized takes a target for each of the {len(z)} rows; got {len(y)}.")
         mean, std = self._arrays(z.shape[1:])
         errors = std * z + (mean - y.reshape(z.shape))  # float64: what is left of large numbers is exact
         loss, d = self._terms(errors)
@@ -67,11 +71,13 @@ class Standardized(Loss):
 
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         if math.prod(out_shape) != len(self.std):
-            raise ValueError(f"Standardized has {len(self.std)} deviations; the net gives {tuple(out_shape)} a row.")
+            raise InvalidValueError(
+                f"Standardized has {len(self.std)} deviations; the net gives {tuple(out_shape)} a row."
+            )
         try:
             self.loss.check(out_shape, classes, target_shape)
         except ValueError as e:
-            raise ValueError(f"Standardized: {e}") from e
+            raise InvalidValueError(f"Standardized: {e}") from e
 
     @cached_property
     def _units(self) -> Array:

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from sparkdl.nn.layer import Array, Shape
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.losses.margin import Rowwise
 from sparkdl.ops.softmax import log_softmax, softmax
 
@@ -28,7 +29,7 @@ class CosineDistance(Rowwise):
 
     def __post_init__(self) -> None:
         if not 0 < self.eps < math.inf:
-            raise ValueError(f"CosineDistance(eps={self.eps}): eps must be finite and above 0.")
+            raise InvalidValueError(f"CosineDistance(eps={self.eps}): eps must be finite and above 0.")
 
     def rows(self, z: Array, y: Array) -> tuple[Array, Array]:
         d = math.prod(z.shape[1:])
@@ -64,7 +65,7 @@ class KLDivergence(Rowwise):
         total = y.sum(axis=1, keepdims=True)
         bad = np.flatnonzero(~((y >= 0).all(axis=1) & (np.abs(total[:, 0] - 1) <= 1e-3)))  # also finds NaN
         if bad.size:
-            raise ValueError(
+            raise InvalidValueError(
                 f"KLDivergence takes rows of probabilities that sum to 1; row {bad[0]} is {y[bad[0]]} ({bad.size} of "
                 f"{len(y)} rows are none). Normalise the targets; for class indices use SoftmaxCrossEntropy."
             )
@@ -78,14 +79,16 @@ class KLDivergence(Rowwise):
 
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         if len(out_shape) != 1 or out_shape[0] < 2:
-            raise ValueError(f"KLDivergence needs outputs of shape (K,), K >= 2; the net gives {tuple(out_shape)}.")
+            raise InvalidValueError(
+                f"KLDivergence needs outputs of shape (K,), K >= 2; the net gives {tuple(out_shape)}."
+            )
         check_same("KLDivergence", out_shape, target_shape)
 
 
 def check_same(loss: str, out_shape: Shape, target_shape: Shape | None) -> None:
     """Raise ValueError unless outputs and targets have one shape."""
     if target_shape is not None and tuple(target_shape) != tuple(out_shape):
-        raise ValueError(
+        raise InvalidValueError(
             f"{loss} compares outputs and targets row by row; the net gives {tuple(out_shape)} a row, the target has "
             f"{tuple(target_shape)}."
         )

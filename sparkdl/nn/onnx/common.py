@@ -7,7 +7,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl.nn.layer import Layer, Shape
+from sparkdl._typing import Shape
+from sparkdl.errors import MissingDependencyError
+from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.activation import Arctan, Arctanh, Log, ReLU, Sigmoid, Softplus, Tanh
 from sparkdl.nn.layers.recurrent import GRU, LSTM, SimpleRNN
 
@@ -140,5 +142,5 @@ def library() -> Any:
         import onnx.reference
         import onnx.shape_inference
     except ImportError as e:
-        raise ImportError("Reading and writing ONNX needs onnx: pip install 'sparkdl-train[onnx]'.") from e
+        raise MissingDependencyError("Reading and writing ONNX needs onnx: pip install 'sparkdl-train[onnx]'.") from e
     return onnx

@@ -7,7 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.nn.layer import Layer, Params, Shape
+from sparkdl._typing import Shape
+from sparkdl.nn.layer import Layer, Params
 from sparkdl.nn.layers._window import image_window, side_padding
 from sparkdl.nn.layers.activation import ELU, GELU, LeakyReLU, LogSigmoid, LogSoftmax, SiLU, Softmax
 from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose

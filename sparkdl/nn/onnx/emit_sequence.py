@@ -6,7 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.nn.layer import Array, Layer, Params, Shape
+from sparkdl._typing import Array, Shape
+from sparkdl.nn.layer import Layer, Params
 from sparkdl.nn.layers._window import image_window, side_padding
 from sparkdl.nn.layers.attention import MultiHeadAttention, PositionalEncoding, sinusoids
 from sparkdl.nn.layers.conv1d import AvgPool1D, MaxPool1D

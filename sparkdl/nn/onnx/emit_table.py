@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.inputs import Inputs
-from sparkdl.nn.layer import Array, Layer, Params
+from sparkdl.nn.layer import Layer, Params
 from sparkdl.nn.layers.batch_ensemble import MemberDense, Members
 from sparkdl.nn.layers.tabular import NUMBERS, TableEmbedding, part_key
 from sparkdl.nn.onnx.common import Value, plain_value

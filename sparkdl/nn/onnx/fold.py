@@ -12,7 +12,8 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.nn.layer import Array
+from sparkdl._typing import Array
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.onnx.common import library
 from sparkdl.nn.onnx.operator import Operator
 
@@ -45,12 +46,12 @@ class Folder:
         inputs = {name: constants[name] for name in op.inputs if name}
         found = [shapes.get(name) for name in op.outputs if name]
         if any(shape is None for shape in found):
-            raise ValueError("how large its constant outputs are cannot be told beforehand")
+            raise InvalidValueError("how large its constant outputs are cannot be told beforehand")
         self.entries += sum(math.prod(shape) for shape in found if shape)
         if op.kind == "MatMul":
             self.products += math.prod(found[0] or ()) * next(iter(inputs.values())).shape[-1]
         if self.entries > ENTRIES or self.products > PRODUCTS:
-            raise ValueError(f"constants computed so far take {self.entries} entries; at most {ENTRIES} are")
+            raise InvalidValueError(f"constants computed so far take {self.entries} entries; at most {ENTRIES} are")
         names = [name for name in op.outputs if name]
         return dict(zip(names, computed(op.proto, inputs, names, self.opset), strict=True))
 
@@ -64,4 +65,4 @@ def computed(node: Any, inputs: Mapping[str, Array], outputs: Sequence[str], ops
         with np.errstate(all="ignore"):
             return list(map(np.asarray, onnx.reference.ReferenceEvaluator(function).run(None, dict(inputs), {})))
     except Exception as e:  # of any class: whatever a model makes of the reference implementation is the model's fault
-        raise ValueError(f"its constants do not go together ({type(e).__name__}: {e})") from e
+        raise InvalidValueError(f"its constants do not go together ({type(e).__name__}: {e})") from e

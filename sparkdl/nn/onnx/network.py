@@ -8,8 +8,10 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.containers.graph import Merge, Node, merged_shape
-from sparkdl.nn.layer import Array, Layer, Shape, kind_of
+from sparkdl.nn.layer import Layer, kind_of
 from sparkdl.nn.layers.parameter import Parameter
 from sparkdl.nn.layers.shape import Flatten, Permute, Reshape
 
@@ -42,7 +44,7 @@ class Network:
         shape, found = tuple(layer.out_shape(x.shape)), dict(params or {})
         for name, spec in layer.specs(x.shape).items():
             if found[name].shape != spec.shape:
-                raise ValueError(f"{name} is {found[name].shape}; it must be {spec.shape} for samples {x.shape}")
+                raise InvalidValueError(f"{name} is {found[name].shape}; it must be {spec.shape} for samples {x.shape}")
         y = Samples(self._name(kind_of(type(layer))), shape)
         self.nodes[y.name], self.params[y.name] = Node(y.name, x.name, layer), found
         return y

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.onnx.common import DOMAIN, decimal, library
 
 __all__ = ["STANDARD", "Operator"]
@@ -68,4 +69,4 @@ class Operator:
 
     def refused(self, why: str) -> ValueError:
         """The error for what has no counterpart here."""
-        return ValueError(f"from_onnx: {self.kind} ({self.name}) cannot be read: {why.rstrip('.')}.")
+        return InvalidValueError(f"from_onnx: {self.kind} ({self.name}) cannot be read: {why.rstrip('.')}.")

@@ -10,10 +10,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input
 from sparkdl.nn.containers.graph import WHOLE, Graph, Node
 from sparkdl.nn.containers.sequential import Sequential
-from sparkdl.nn.layer import Array, Layer, Shape, kind_of
+from sparkdl.nn.layer import Layer, kind_of
 from sparkdl.nn.layout import Layout
 from sparkdl.nn.onnx.common import DOMAIN
 from sparkdl.nn.onnx.network import Samples
@@ -69,7 +71,9 @@ def from_onnx(
     if measured and not found.rows:  # what depends on sizes must not depend on the number of rows
         other, _ = _imported(found, PROBES[1], rows, channels_last)
         if other.net != net.net or not np.array_equal(other.params, net.params, equal_nan=True):
-            raise ValueError("from_onnx: the model computes with the number of rows; samples must not know of others.")
+            raise InvalidValueError(
+                "from_onnx: the model computes with the number of rows; samples must not know of others."
+            )
     return net
 
 
@@ -100,7 +104,7 @@ def _taker(op: Operator) -> Taker:
 
 
 def _unknown(r: Reader, op: Operator) -> None:
-    raise ValueError(f"it has no counterpart here. Known: {', '.join(sorted(TAKERS))}")
+    raise InvalidValueError(f"it has no counterpart here. Known: {', '.join(sorted(TAKERS))}")
 
 
 def _inputs(source: Source, count: int, rows: int | None, channels_last: bool) -> dict[str, Tensor]:
@@ -122,22 +126,22 @@ def _output(reader: Reader, name: str, rows: int | None) -> Tensor:
         if name in reader.constants:
             return _constant(reader, name, rows)
         if name not in reader.values:
-            raise ValueError("no node gives it")
+            raise InvalidValueError("no node gives it")
         y = reader.values[name]
         held = y.axes.index((0,)) if (0,) in y.axes else rows
         return reader.tensors.axes_last(y, [i for i in range(len(y.axes)) if i != held], alone=True)
     except ValueError as e:
-        raise ValueError(f"from_onnx: the output {name!r} cannot be read: {str(e).rstrip('.')}.") from e
+        raise InvalidValueError(f"from_onnx: the output {name!r} cannot be read: {str(e).rstrip('.')}.") from e
 
 
 def _constant(reader: Reader, name: str, rows: int | None) -> Tensor:
     """An output that is the same for every sample."""
     value, count = reader.constants[name], reader.tensors.rows
     if rows is not None and value.shape[rows : rows + 1] != (count,):
-        raise ValueError("it does not depend on the input, and has no rows")
+        raise InvalidValueError("it does not depend on the input, and has no rows")
     first = value if rows is None else value.take(0, axis=rows)
     if rows is not None and (value != np.expand_dims(first, rows)).any():
-        raise ValueError("it is a constant that differs from row to row")
+        raise InvalidValueError("it is a constant that differs from row to row")
     axes = tuple((axis,) for axis in range(1, first.ndim + 1))
     return Tensor(*reader.net.parameter(first, name in reader.learned), axes)
 

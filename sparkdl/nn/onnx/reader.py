@@ -9,8 +9,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input
-from sparkdl.nn.layer import Array, Shape
 from sparkdl.nn.onnx.common import DOMAIN, decimal, library
 from sparkdl.nn.onnx.fold import FOLDED, Folder
 from sparkdl.nn.onnx.network import Network, Samples
@@ -58,7 +59,9 @@ class Reader:
         """Make the operator's outputs known. Raises ValueError where there is no counterpart."""
         missing = [name for name in op.inputs if name and name not in self.constants and name not in self.values]
         if missing:
-            raise ValueError(f"no node before it gives {missing[0]!r}: nodes form a cycle, or stand out of order")
+            raise InvalidValueError(
+                f"no node before it gives {missing[0]!r}: nodes form a cycle, or stand out of order"
+            )
         found = self._inferred(op)
         shapes = {name: _shape(found.get(name)) for name in op.outputs if name}
         if op.domain != DOMAIN and op.kind in FOLDED and not any(name in self.values for name in op.inputs):
@@ -71,14 +74,14 @@ class Reader:
             self._check_size(shape)
         taker(self, op)
         if rest := op.unread():
-            raise ValueError(f"its {rest} is not known here")
+            raise InvalidValueError(f"its {rest} is not known here")
         for i, name in enumerate(op.outputs):
             sizes = self.tensors.sizes(self.values[name]) if name in self.values else None
             if sizes and shapes[name] not in (None, sizes):
-                raise ValueError(f"its output would be {sizes} here, and is {shapes[name]} in ONNX")
+                raise InvalidValueError(f"its output would be {sizes} here, and is {shapes[name]} in ONNX")
             self._check_size(sizes)
             if name and self.uses.get(name) and name not in self.values and name not in self.constants:
-                raise ValueError(f"its output {i} is used, which has no counterpart here")
+                raise InvalidValueError(f"its output {i} is used, which has no counterpart here")
 
     def value(self, op: Operator, i: int = 0) -> Tensor:
         """The i-th input, which must be computed from the model's input."""
@@ -86,7 +89,7 @@ class Reader:
         name = op.inputs[i] if op.has(i) else ""
         if name not in self.values:
             what = f"is a constant {self.constants[name].shape}" if name in self.constants else "is missing"
-            raise ValueError(f"its input {i} {what}; it must be computed from the model's input")
+            raise InvalidValueError(f"its input {i} {what}; it must be computed from the model's input")
         return self.values[name]
 
     def constant(self, op: Operator, i: int) -> Array:
@@ -95,7 +98,7 @@ class Reader:
         name = op.inputs[i] if op.has(i) else ""
         if name not in self.constants:
             what = "is computed from the model's input" if name else "is missing"
-            raise ValueError(f"its input {i} {what}; it must be a constant")
+            raise InvalidValueError(f"its input {i} {what}; it must be a constant")
         return self.constants[name]
 
     def operand(self, op: Operator, i: int) -> Operand:
@@ -146,7 +149,7 @@ class Reader:
     def _check_size(self, sizes: Shape | None) -> None:
         each = math.prod(sizes or ()) // self.tensors.rows
         if each > LARGEST:
-            raise ValueError(f"its output has {each} entries a sample; at most {LARGEST} are read")
+            raise InvalidValueError(f"its output has {each} entries a sample; at most {LARGEST} are read")
 
     def _inferred(self, op: Operator) -> dict[str, Any]:
         """The types of the outputs, as ONNX infers them. Raises ValueError where the inputs do not go together."""
@@ -169,7 +172,7 @@ class Reader:
             found = {}
         except Exception as e:  # of several classes, most of them private
             shapes = ", ".join(str(_shape(t)) for t in types.values())
-            raise ValueError(f"its inputs {shapes} or attributes break the operator's rules ({e})") from e
+            raise InvalidValueError(f"its inputs {shapes} or attributes break the operator's rules ({e})") from e
         outputs = {name: i for i, name in enumerate(op.outputs) if name}
         return {name: found.get(name) or _declared(op, i, types) for name, i in outputs.items()}
 

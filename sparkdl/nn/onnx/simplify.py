@@ -7,8 +7,9 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
+from sparkdl._typing import Array
 from sparkdl.nn.containers.graph import Node
-from sparkdl.nn.layer import Array, Layer
+from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.activation import GELU, Sigmoid, SiLU
 from sparkdl.nn.layers.elementwise import Affine, Elementwise
 from sparkdl.nn.layers.recurrent import GRU, LSTM, SimpleRNN

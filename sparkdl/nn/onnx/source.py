@@ -6,7 +6,8 @@ import math
 import os
 from typing import Any, NamedTuple
 
-from sparkdl.nn.layer import Array, Shape
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.onnx.common import library
 from sparkdl.nn.onnx.operator import STANDARD
 
@@ -30,29 +31,33 @@ def opened(source: Any, in_shape: Shape | None, rows: int | None) -> Source:
     """The model in a file, in bytes, or at hand. Raises ValueError where it is none, or not a whole one."""
     model = _load(source)
     if len(model.graph.node) > NODES:
-        raise ValueError(f"from_onnx: the model has {len(model.graph.node)} nodes; at most {NODES} are read.")
+        raise InvalidValueError(f"from_onnx: the model has {len(model.graph.node)} nodes; at most {NODES} are read.")
     opset = next((v.version for v in model.opset_import if v.domain in STANDARD), 1)
     if not 0 < opset <= (newest := library().defs.onnx_opset_version()):
-        raise ValueError(
+        raise InvalidValueError(
             f"from_onnx: the model is of version {opset}; the package onnx here knows {newest}. Update it?"
         )
     weights = {tensor.name: _weight(tensor) for tensor in model.graph.initializer}
     inputs = [i for i in model.graph.input if i.name not in weights]
     names = ", ".join(str(i.name) for i in inputs)
     if not inputs:
-        raise ValueError("from_onnx: the model has no input.")
+        raise InvalidValueError("from_onnx: the model has no input.")
     if in_shape is not None and len(inputs) > 1:
-        raise ValueError(f"from_onnx: in_shape is for models with one input; this one has {names}.")
+        raise InvalidValueError(f"from_onnx: in_shape is for models with one input; this one has {names}.")
     dims = {i.name: [d.dim_value for d in i.type.tensor_type.shape.dim] for i in inputs}
     counts = [0 if in_shape is not None and not sizes else _taken(name, sizes, rows) for name, sizes in dims.items()]
     shapes = {name: tuple(in_shape or sizes) for name, sizes in dims.items()}
     for name, shape in shapes.items():
         if not all(n > 0 for n in shape):
-            raise ValueError(f"from_onnx: {name} leaves sizes open (0 in {list(shape)}). Give in_shape.")
+            raise InvalidValueError(f"from_onnx: {name} leaves sizes open (0 in {list(shape)}). Give in_shape.")
         if math.prod(shape) > LARGEST:
-            raise ValueError(f"from_onnx: {name} has {math.prod(shape)} entries a sample; at most {LARGEST} are read.")
+            raise InvalidValueError(
+                f"from_onnx: {name} has {math.prod(shape)} entries a sample; at most {LARGEST} are read."
+            )
     if len(set(counts) - {0}) > 1:
-        raise ValueError(f"from_onnx: the inputs {names} are for different numbers of rows: {sorted(set(counts))}.")
+        raise InvalidValueError(
+            f"from_onnx: the inputs {names} are for different numbers of rows: {sorted(set(counts))}."
+        )
     return Source(model.graph, opset, weights, shapes, max(counts))
 
 
@@ -61,7 +66,9 @@ def _taken(name: str, sizes: list[int], rows: int | None) -> int:
     if rows is None:
         return 1
     if not 0 <= rows < len(sizes):
-        raise ValueError(f"from_onnx: {name} {tuple(sizes)} has no axis {rows} of rows. If it is a sample: rows=None.")
+        raise InvalidValueError(
+            f"from_onnx: {name} {tuple(sizes)} has no axis {rows} of rows. If it is a sample: rows=None."
+        )
     return sizes.pop(rows)
 
 
@@ -75,9 +82,9 @@ def _load(source: Any) -> Any:
     except OSError:
         raise
     except Exception as e:  # protobuf's errors have no public class
-        raise ValueError(f"from_onnx: {name}: this is no ONNX model, or not a whole one ({e}).") from e
+        raise InvalidValueError(f"from_onnx: {name}: this is no ONNX model, or not a whole one ({e}).") from e
     if not model.graph.output:
-        raise ValueError(f"from_onnx: {name}: this is no ONNX model, or not a whole one: it has no output.")
+        raise InvalidValueError(f"from_onnx: {name}: this is no ONNX model, or not a whole one: it has no output.")
     return model
 
 
@@ -85,5 +92,5 @@ def _weight(tensor: Any) -> Array:
     try:
         array: Array = library().numpy_helper.to_array(tensor)
     except Exception as e:  # of many classes, as the fault may be
-        raise ValueError(f"from_onnx: the weight {tensor.name!r} {tuple(tensor.dims)} is damaged ({e}).") from e
+        raise InvalidValueError(f"from_onnx: the weight {tensor.name!r} {tuple(tensor.dims)} is damaged ({e}).") from e
     return array

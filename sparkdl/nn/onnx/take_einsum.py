@@ -6,6 +6,7 @@ import math
 
 import numpy as np
 
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.onnx.operator import Operator
 from sparkdl.nn.onnx.reader import Operand, Reader, Taker
 from sparkdl.nn.onnx.take_linear import take_matmul
@@ -22,9 +23,9 @@ def _einsum(r: Reader, op: Operator) -> None:
     letters = [set(part) for part in (*names, out)]
     usual = len(names) == 2 and "->" in text and text.replace("->", "").replace(",", "").isalpha()
     if not usual or any(len(set(part)) < len(part) for part in (*names, out)):
-        raise ValueError(f"its equation is {text!r}; known are two inputs whose axes are named once each")
+        raise InvalidValueError(f"its equation is {text!r}; known are two inputs whose axes are named once each")
     if (letters[0] ^ letters[1]) != (letters[0] ^ letters[1]) & letters[2]:
-        raise ValueError(f"its equation {text!r} sums over an axis of one input")
+        raise InvalidValueError(f"its equation {text!r} sums over an axis of one input")
     a, b = r.operand(op, 0), r.operand(op, 1)
     sizes = dict(zip("".join(names), (*_sizes(r, a), *_sizes(r, b)), strict=True))
     rows = {name for x, part in ((a, names[0]), (b, names[1])) for name in part if _has_rows(x, part.index(name))}

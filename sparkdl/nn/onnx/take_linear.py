@@ -7,7 +7,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl.nn.layer import Array, Layer, Shape
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
+from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
 from sparkdl.nn.layers.conv1d import Conv1D
 from sparkdl.nn.layers.conv3d import Conv3D
@@ -41,7 +43,7 @@ class ProductSteps(NamedTuple):
 def steps(op: Operator, size: Shape, kernel: Shape | None = None) -> ProductSteps:
     """The steps over images of this size; those that are absent are 1."""
     if len(size) not in (1, 2, 3):
-        raise ValueError(f"it works along {len(size)} axes besides rows and channels; known are 1 to 3")
+        raise InvalidValueError(f"it works along {len(size)} axes besides rows and channels; known are 1 to 3")
     names = ("kernel_shape", "strides", "dilations")
     found = ProductSteps(*(tuple(op.option(name) or (1,) * len(size)) for name in names))
     return found if kernel is None else found._replace(kernel=kernel)
@@ -83,7 +85,7 @@ def _conv(r: Reader, op: Operator) -> None:
         layer: Layer = Conv1D(len(W), kernel[0], strides[0], one, dilations[0], **options)
     elif len(kernel) == 3:
         if options.pop("padding_mode") != "zeros":
-            raise ValueError("volumes are padded with zeros only")
+            raise InvalidValueError("volumes are padded with zeros only")
         whole: Any = (kernel, strides, sides, dilations)
         layer = Conv3D(len(W), *whole, **options)
     else:
@@ -95,7 +97,7 @@ def _conv(r: Reader, op: Operator) -> None:
 def _conv_transpose(r: Reader, op: Operator) -> None:
     x, W, groups = channels_last(r, r.value(op)), r.constant(op, 1), op.option("group")
     if W.ndim > 4:
-        raise ValueError(f"it works along {W.ndim - 2} axes besides rows and channels; known are 1 and 2")
+        raise InvalidValueError(f"it works along {W.ndim - 2} axes besides rows and channels; known are 1 and 2")
     win = steps(op, x.shape[:-1], W.shape[2:])
     sides, extra = _margins(op, x.shape[:-1], win)
     if W.ndim == 3:  # a sequence is an image of one row
@@ -130,7 +132,7 @@ def take_matmul(r: Reader, a: Operand, b: Operand, learned: bool = True) -> Tens
         return _dense(r, a, b)
     x = a if isinstance(a, Tensor) else b
     if not isinstance(x, Tensor):
-        raise ValueError("it multiplies two constants; one must be computed from the model's input")
+        raise InvalidValueError("it multiplies two constants; one must be computed from the model's input")
     left, right = (r.tensors.constant(m, x, learned) if not isinstance(m, Tensor) else m for m in (a, b))
     gone = [-2] * (len(left.axes) == 1) + [-1] * (len(right.axes) == 1)
     left = left._replace(axes=((), *left.axes)) if len(left.axes) == 1 else left
@@ -173,7 +175,7 @@ def _gemm(r: Reader, op: Operator) -> None:
     bias = c.ravel() if isinstance(c, np.ndarray) and c.size == math.prod(c.shape[-1:]) else None
     if bias is not None and isinstance(a, Tensor) and isinstance(b, np.ndarray):
         if bias.size not in (1, b.shape[1]):
-            raise ValueError(
+            raise InvalidValueError(
                 f"its input 2 has {bias.size} entries; it must have {b.shape[1]}, as the product has columns"
             )
         r.put(op, _dense(r, a, b, np.broadcast_to(bias, b.shape[1:])))
@@ -194,7 +196,7 @@ def _batch_norm(r: Reader, op: Operator) -> None:
     x = r.tensors.axes_last(r.value(op), [1])
     params = {name: r.constant(op, i) for i, name in enumerate(("gamma", "beta", "mean", "var"), 1)}
     if "is_test" in op.defaults and not op.option("is_test"):  # versions before 7
-        raise ValueError("it is in training mode, where it mixes the samples. Export the model for inference")
+        raise InvalidValueError("it is in training mode, where it mixes the samples. Export the model for inference")
     r.put(op, r.tensors.layer(BatchNorm(op.option("momentum"), op.option("epsilon")), x, params))
 
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.containers.graph import Merge
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.activation import ELU, GELU, LeakyReLU, LogSoftmax, ReLU, Softmax, Softplus, Tanh
@@ -65,7 +66,7 @@ def _with_number(how: Merge, c: float, first: bool) -> list[Layer]:
 def _arithmetic(how: Merge) -> Taker:
     def take(r: Reader, op: Operator) -> None:
         if how == "divide" and r.is_integer(op, 0 if r.is_computed(op, 0) else 1):
-            raise ValueError("it divides whole numbers, which rounds; numbers here are real")
+            raise InvalidValueError("it divides whole numbers, which rounds; numbers here are real")
         y, *others = _early(op, [r.operand(op, i) for i in range(len(op.inputs))])
         for i, x in enumerate(others, 1):
             learned = any(op.inputs[k] in r.learned for k in range(i + 1) if not r.is_computed(op, k))
@@ -123,7 +124,7 @@ def _clip(r: Reader, op: Operator) -> Layer:
 def _power(r: Reader, op: Operator) -> None:
     exponent = r.constant(op, 1)
     if exponent.size != 1:
-        raise ValueError(f"its exponent is a constant {exponent.shape}; known is one number")
+        raise InvalidValueError(f"its exponent is a constant {exponent.shape}; known is one number")
     r.put(op, r.tensors.layer(Power(decimal(exponent.item())), r.value(op)))
 
 
@@ -189,7 +190,9 @@ def _cast(r: Reader, op: Operator) -> None:
     elif to in ("FLOAT16", "BFLOAT16"):
         r.put(op, r.tensors.layer(Elementwise(to.lower()), x))
     else:
-        raise ValueError(f"it rounds {source} to {to}; known are FLOAT, DOUBLE, FLOAT16, BFLOAT16, INT32, INT64, BOOL")
+        raise InvalidValueError(
+            f"it rounds {source} to {to}; known are FLOAT, DOUBLE, FLOAT16, BFLOAT16, INT32, INT64, BOOL"
+        )
     op.seen |= {"saturate", "round_mode"}  # of types that are refused
 
 
@@ -207,7 +210,7 @@ def _dropout(r: Reader, op: Operator) -> None:
     training = not op.option("is_test") if "is_test" in op.defaults else bool(r.number(op, "training_mode", 0))
     op.seen.add("seed")
     if training and ratio:
-        raise ValueError("it is in training mode, where its outputs are random. Export the model for inference")
+        raise InvalidValueError("it is in training mode, where its outputs are random. Export the model for inference")
     r.put(op, r.value(op))
 
 

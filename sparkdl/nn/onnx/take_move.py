@@ -7,9 +7,10 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from sparkdl._typing import Array
+from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input
 from sparkdl.nn.containers.graph import WHOLE
-from sparkdl.nn.layer import Array
 from sparkdl.nn.layers.embedding import Embedding
 from sparkdl.nn.layers.resize import Crop2D, PadChannels, ZeroPad2D
 from sparkdl.nn.layers.shape import Pad, Slice, Take
@@ -36,9 +37,9 @@ def entries_of(r: Reader, x: Tensor, axis: int, which: Sequence[int]) -> Tensor:
     if list(which) == list(range(n)):
         return x
     if not len(which):
-        raise ValueError(f"it leaves nothing of axis {axis}")
+        raise InvalidValueError(f"it leaves nothing of axis {axis}")
     if 0 in x.axes[axis]:
-        raise ValueError(f"{MIXED}. It takes some of the rows, axis {axis}.")
+        raise InvalidValueError(f"{MIXED}. It takes some of the rows, axis {axis}.")
     x, place = _single(r, x, axis)
     step = which[1] - which[0] if len(which) > 1 else 1
     if step and list(which) == list(range(which[0], which[-1] + (1 if step > 0 else -1), step)):
@@ -97,7 +98,7 @@ def _reshape(r: Reader, op: Operator) -> None:
         sizes = [old[i] if n == 0 else n for i, n in enumerate(sizes)]
     known = math.prod(n for n in sizes if n != -1)
     if known == 0:
-        raise ValueError(f"its sizes {sizes} leave nothing")
+        raise InvalidValueError(f"its sizes {sizes} leave nothing")
     r.put(op, r.tensors.reshaped(x, [math.prod(old) // known if n == -1 else n for n in sizes]))
 
 
@@ -149,7 +150,9 @@ def _gather(r: Reader, op: Operator) -> None:
     x, which = r.value(op), r.constant(op, 1)
     axis, sizes = op.option("axis") % len(x.axes), r.tensors.sizes(x)
     if which.size and not -sizes[axis] <= which.min() <= which.max() < sizes[axis]:
-        raise ValueError(f"it takes entries {which.min()} to {which.max()} of axis {axis}, which has {sizes[axis]}")
+        raise InvalidValueError(
+            f"it takes entries {which.min()} to {which.max()} of axis {axis}, which has {sizes[axis]}"
+        )
     which = np.where(which < 0, which + sizes[axis], which)
     y = entries_of(r, x, axis, [int(i) for i in which.ravel()])
     if which.ndim == 0 and 0 not in y.axes[axis]:  # the axis goes here as well
@@ -162,7 +165,9 @@ def _embedding(r: Reader, op: Operator) -> None:
     E, x = r.constant(op, 0), r.value(op, 1)
     x = x._replace(name=r.before_rounding.get(x.name, x.name))
     if op.option("axis") % E.ndim:
-        raise ValueError(f"it takes entries along axis {op.option('axis')} of a constant; known are rows, axis 0")
+        raise InvalidValueError(
+            f"it takes entries along axis {op.option('axis')} of a constant; known are rows, axis 0"
+        )
     width = math.prod(E.shape[1:])
     y = r.net.layer(Embedding(len(E), width), x.samples, {"E": E.reshape(len(E), width)})
     wide = Tensor(*y, (*x.axes, (len(y.shape),)))
@@ -198,7 +203,7 @@ def _pad(r: Reader, op: Operator) -> None:
     axes = [axis % len(x.axes) for axis in chosen or range(len(x.axes))]
     sides = {axis: (pads[i], pads[len(axes) + i]) for i, axis in enumerate(axes) if pads[i] or pads[len(axes) + i]}
     if any(0 in x.axes[axis] for axis in sides):
-        raise ValueError(f"{MIXED}. It adds rows.")
+        raise InvalidValueError(f"{MIXED}. It adds rows.")
     if mode != "constant":
         y = x
         for axis, (before, after) in sides.items():

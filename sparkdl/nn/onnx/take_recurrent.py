@@ -6,7 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.nn.layer import Array
+from sparkdl._typing import Array
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layers.activation import LogSigmoid, SiLU
 from sparkdl.nn.layers.attention import MultiHeadAttention
 from sparkdl.nn.onnx.common import LAYOUTS, GateLayout
@@ -30,7 +31,7 @@ def _recurrent(r: Reader, op: Operator) -> None:
     W, U = r.constant(op, 1), r.constant(op, 2)
     h = U.shape[-1]
     if op.option("hidden_size") not in (None, h):
-        raise ValueError(f"its hidden_size is {op.option('hidden_size')}, and its weights are for {h}")
+        raise InvalidValueError(f"its hidden_size is {op.option('hidden_size')}, and its weights are for {h}")
     B = r.constant(op, 3) if op.has(3) else None
     params: dict[str, Array] = {}
     for k in range(ways):
@@ -60,17 +61,17 @@ def _ordered(x: Tensor, order: tuple[int, ...]) -> Tensor:
 def _check(r: Reader, op: Operator, layout: GateLayout, steps: int, ways: int) -> None:
     """Raise ValueError unless all steps count, states begin with zeros, and gates are the usual ones."""
     if op.has(LENGTHS) and (r.constant(op, LENGTHS) != steps).any():
-        raise ValueError(f"sequences have lengths of their own; known is that all {steps} steps count")
+        raise InvalidValueError(f"sequences have lengths of their own; known is that all {steps} steps count")
     for i in STATES:
         if op.has(i) and np.any(r.constant(op, i)):
-            raise ValueError(f"its input {i} is not zero; states here begin with zeros")
+            raise InvalidValueError(f"its input {i} is not zero; states here begin with zeros")
     usual = ACTIVATIONS[op.kind] * ways
     found = [name.decode() for name in op.option("activations") or []]
     if found and found[: len(usual)] != usual:  # the default of RNN names one for each of two directions
-        raise ValueError(f"its activations are {', '.join(found)}; known are {', '.join(usual)}")
+        raise InvalidValueError(f"its activations are {', '.join(found)}; known are {', '.join(usual)}")
     for name, value in layout.options.items():
         if op.option(name) != value:
-            raise ValueError(f"{name} is {op.option(name)}; known is {value}")
+            raise InvalidValueError(f"{name} is {op.option(name)}; known is {value}")
 
 
 def _ways(W: Array, U: Array, B: Array | None, layout: GateLayout, h: int) -> dict[str, Array]:

@@ -12,7 +12,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl.nn.layer import Array
+from sparkdl._typing import Array
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layers.resize import UpSample2D
 from sparkdl.nn.onnx.common import decimal, library
 from sparkdl.nn.onnx.fold import computed
@@ -110,9 +111,11 @@ def _matrix(mode: str, how: dict[str, Any], change: _Change) -> tuple[Array, Arr
     """M (n, m) and shift (m,) such that pixels x (..., n) become x M + shift."""
     n, m, factor, part = change
     if how["coordinate_transformation_mode"] in CORNERS and m != n * factor:
-        raise ValueError(f"it resizes {n} pixels by {factor}, on whose corners runtimes do not agree. Export sizes?")
+        raise InvalidValueError(
+            f"it resizes {n} pixels by {factor}, on whose corners runtimes do not agree. Export sizes?"
+        )
     if n * max(n, m) > ENTRIES:
-        raise ValueError(f"it resizes {n} pixels to {m}; known are matrices of up to {ENTRIES} entries")
+        raise InvalidValueError(f"it resizes {n} pixels to {m}; known are matrices of up to {ENTRIES} entries")
     onnx = library()
     options = {name: value for name, value in how.items() if value is not None}
     by_size = m / n == factor  # otherwise the factor must be said itself

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any
 
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.conv1d import AvgPool1D, MaxPool1D
 from sparkdl.nn.layers.conv3d import AvgPool3D, MaxPool3D
@@ -39,7 +40,7 @@ def _pool(r: Reader, op: Operator) -> None:
     options: dict[str, Any] = {"count_include_pad": counted} if op.kind == "AveragePool" else {}
     if any(d != 1 for d in dilations):
         if op.kind == "AveragePool":
-            raise ValueError(f"its dilations are {dilations}; windows of means have no gaps here")
+            raise InvalidValueError(f"its dilations are {dilations}; windows of means have no gaps here")
         options["dilation"] = dilations if len(size) > 1 else dilations[0]
     if sides != "same" and any(2 * lo > k for (lo, _), k in zip(sides, extent, strict=True)):
         x, sides = _with_margin(r, op, x, sides, counted), ((0, 0),) * len(size)
@@ -60,9 +61,9 @@ def _pool(r: Reader, op: Operator) -> None:
 def _with_margin(r: Reader, op: Operator, x: Tensor, sides: Any, counted: bool) -> Tensor:
     """x with its padding written out: layers take up to half the size of a window."""
     if any(max(side) >= k for side, k in zip(sides, op.option("kernel_shape"), strict=True)):
-        raise ValueError(f"its padding {sides} is as wide as its windows, of which some would see nothing else")
+        raise InvalidValueError(f"its padding {sides} is as wide as its windows, of which some would see nothing else")
     if op.kind == "AveragePool" and not counted:
-        raise ValueError(f"its padding {sides} is more than half its size, and does not count")
+        raise InvalidValueError(f"its padding {sides} is more than half its size, and does not count")
     for place, (before, after) in enumerate(sides):
         x = r.tensors.layer(Pad(place, before, after, 0.0 if counted else -math.inf), x)
     return x
@@ -72,7 +73,7 @@ def _reduced(r: Reader, x: Tensor, how: str, axes: list[int], keep: bool) -> Ten
     """The tensor without these axes, or with axes of length 1 for them."""
     ours = sorted(axis for i in axes for axis in x.axes[i])
     if 0 in ours:
-        raise ValueError(f"{MIXED}. It reduces the rows, axis {next(i for i in axes if 0 in x.axes[i])}.")
+        raise InvalidValueError(f"{MIXED}. It reduces the rows, axis {next(i for i in axes if 0 in x.axes[i])}.")
     y = x.samples
     if ours:
         images = how == "mean" and len(x.shape) in (2, 3) and ours == list(range(1, len(x.shape)))

@@ -14,8 +14,10 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.containers.graph import Merge
-from sparkdl.nn.layer import Array, Layer, Shape
+from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.parameter import Expand
 from sparkdl.nn.onnx.network import Network, Samples
 
@@ -87,13 +89,13 @@ class Tensors:
         axes = [axis % len(x.axes) for axis in axes]
         parts = [x.axes[axis] for axis in axes]
         if any(0 in part for part in parts):
-            raise ValueError(
+            raise InvalidValueError(
                 f"{MIXED}. It works along the rows, axis {axes[[0 in part for part in parts].index(True)]}."
             )
         others = [axis for axis in range(1, len(x.shape) + 1) if not any(axis in part for part in parts)]
         if alone:
             if any(x.shape[axis - 1] != 1 for axis in others):
-                raise ValueError(f"it takes the axes {axes} and rows, no other; the tensor is {self.sizes(x)}.")
+                raise InvalidValueError(f"it takes the axes {axes} and rows, no other; the tensor is {self.sizes(x)}.")
             others = []
         y = self.rearranged(x, [*((axis,) for axis in others), *parts])
         groups = list(y.axes)
@@ -104,7 +106,7 @@ class Tensors:
     def in_order(self, x: Tensor) -> Tensor:
         """The same tensor, of samples whose axes are its own but for that of the rows."""
         if any(0 in group[1:-1] for group in x.axes):
-            raise ValueError(f"{MIXED}. Rows stand amidst an axis.")
+            raise InvalidValueError(f"{MIXED}. Rows stand amidst an axis.")
         kept = [i for i, group in enumerate(x.axes) if group != (0,)]
         y = self.rearranged(x, [tuple(axis for axis in x.axes[i] if axis) for i in kept])
         groups = list(y.axes)
@@ -163,14 +165,14 @@ class Tensors:
         """A constant that NumPy would broadcast to x, with the axes of the samples of x, some of length 1."""
         sizes, whole = (1,) * (len(x.axes) - array.ndim) + array.shape, self.sizes(x)
         if len(sizes) != len(whole) or any(n not in (1, m) for n, m in zip(sizes, whole, strict=True)):
-            raise ValueError(f"a constant {array.shape} does not go with a tensor {whole}")
+            raise InvalidValueError(f"a constant {array.shape} does not go with a tensor {whole}")
         factors = [axis for group in x.axes for axis in group]
         each = zip(sizes, x.axes, strict=True)
         array = array.reshape([1 if n == 1 else self.length(x, axis) for n, group in each for axis in group])
         if 0 in factors:
             rows = factors.index(0)
             if (array != array.take([0], axis=rows)).any():
-                raise ValueError(f"{MIXED}. A constant differs from row to row.")
+                raise InvalidValueError(f"{MIXED}. A constant differs from row to row.")
             array = array.take(0, axis=rows)
             factors.remove(0)
         array = array.transpose(np.argsort(factors))
@@ -188,7 +190,7 @@ class Tensors:
         for i, group in enumerate(reversed(x.axes), 1):
             if group == (0,) and i <= array.ndim and array.shape[-i] == self.rows:
                 if (array != array.take([0], axis=-i)).any():
-                    raise ValueError(f"{MIXED}. A constant differs from row to row.")
+                    raise InvalidValueError(f"{MIXED}. A constant differs from row to row.")
                 array = array.take([0], axis=-i)
         lengths = tuple(n for n in array.shape if n != 1)
         places = iter(range(1, len(lengths) + 1))
@@ -202,7 +204,7 @@ class Tensors:
         """x with an axis divided so that its first part has n entries; joined with the next one if that is needed."""
         size = self.length(x, axis)
         if axis == 0 or (size % n and (not after or after[0] == 0)):
-            raise ValueError(f"{MIXED}. Rows would not stay together.")
+            raise InvalidValueError(f"{MIXED}. Rows would not stay together.")
         if size % n:
             parts = [(k,) if k != axis else (k, after[0]) for k in range(1, len(x.shape) + 1) if k != after[0]]
             return self.rearranged(x, parts)
@@ -223,7 +225,7 @@ class Tensors:
         fine = self.reshaped(x, sizes)
         parts = {target: group for target, group in zip(targets, fine.axes, strict=True) if group}
         if parts.pop(0, (0,)) != (0,) or any(0 in part for part in parts.values()):
-            raise ValueError(f"{MIXED}. Rows meet another axis.")
+            raise InvalidValueError(f"{MIXED}. Rows meet another axis.")
         y = self.rearranged(fine, [parts.get(axis, ()) for axis in range(1, len(lead.shape) + 1)])
         shape = (*lead.shape[: len(lead.shape) - k], *y.shape[len(y.shape) - k :])
         return Tensor(*self._expanded(y.samples, shape), lead.axes)

@@ -6,11 +6,12 @@ import math
 from collections.abc import Callable
 from typing import Any
 
+from sparkdl._typing import Array
 from sparkdl.inputs import Inputs
 from sparkdl.nn.containers.checkpointed import Checkpointed
 from sparkdl.nn.containers.graph import WHOLE, Graph, Merge
 from sparkdl.nn.containers.sequential import Concat, Residual, Sequential
-from sparkdl.nn.layer import Array, Layer, Params, kind_of
+from sparkdl.nn.layer import Layer, Params, kind_of
 from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.transformer import STAGES, TransformerBlock
 from sparkdl.nn.model import Model

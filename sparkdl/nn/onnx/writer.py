@@ -8,7 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.nn.layer import Array, Shape
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.onnx.common import DOMAIN, OPSET, Order, Value, library, plain_value
 
 __all__ = ["Writer", "refused"]
@@ -16,7 +17,7 @@ __all__ = ["Writer", "refused"]
 
 def refused(what: object, why: str) -> ValueError:
     """The error for what ONNX cannot say."""
-    return ValueError(f"to_onnx: {what} cannot be written: {why}")
+    return InvalidValueError(f"to_onnx: {what} cannot be written: {why}")
 
 
 class Writer:

@@ -8,10 +8,11 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.nn.containers.checkpointed import Checkpointed
 from sparkdl.nn.containers.graph import Graph
 from sparkdl.nn.containers.sequential import Concat, Residual, Sequential
-from sparkdl.nn.layer import Array, Layer, Params, kind_of
+from sparkdl.nn.layer import Layer, Params, kind_of
 from sparkdl.nn.layers.batch_ensemble import Members
 from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
 from sparkdl.nn.layers.conv1d import Conv1D, Conv1DTranspose

@@ -6,8 +6,10 @@ from collections.abc import Iterator, Mapping
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.containers.sequential import Container
-from sparkdl.nn.layer import Array, Layer, Shape
+from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.attention import MultiHeadAttention
 from sparkdl.nn.layers.cross_attention import CrossAttention
 from sparkdl.nn.layers.dense import Dense
@@ -48,7 +50,7 @@ def taken_apart(tensors: Mapping[str, Array]) -> tuple[dict[str, Array], dict[st
     for name, w in whole.items():
         scale = tensors.get(name + SCALE)
         if w.ndim != 2 or scale is None or scale.dtype.kind != "f" or scale.shape != w.shape[1:]:
-            raise ValueError(f"{name} is int8 and lacks a scale for each of its columns")
+            raise InvalidValueError(f"{name} is int8 and lacks a scale for each of its columns")
         matrices[name] = Int8Matrix.of(w, scale)
     floats = {name: t for name, t in tensors.items() if name not in whole and name.removesuffix(SCALE) not in whole}
     return floats, matrices

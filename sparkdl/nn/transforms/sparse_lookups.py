@@ -7,9 +7,10 @@ from collections.abc import Mapping
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
 from sparkdl.nn.containers.graph import Graph
 from sparkdl.nn.containers.sequential import Container, Sequential, named_layers
-from sparkdl.nn.layer import Array, Ctx, Layer, Shape
+from sparkdl.nn.layer import Ctx, Layer
 from sparkdl.nn.layers.parameter import Parameter
 from sparkdl.nn.layers.shape import Slice, Take
 

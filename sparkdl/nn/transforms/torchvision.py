@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 
-from sparkdl.nn.layer import Array, Shape
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layout import Layout
 
 __all__ = ["from_torchvision", "is_torchvision", "torchvision_names"]
@@ -38,7 +39,9 @@ def torchvision_names(layout: Layout, strict: bool = True) -> dict[str, str]:
     pairs = dict(_resnet(layers) if any(layer.startswith("residual_") for layer in layers) else _vgg(layers))
     unknown = [layer for layer in layers if layer not in pairs]
     if unknown and strict:
-        raise ValueError(f"{unknown[0]} has no counterpart in torchvision's ResNet or VGG; build the net by the zoo.")
+        raise InvalidValueError(
+            f"{unknown[0]} has no counterpart in torchvision's ResNet or VGG; build the net by the zoo."
+        )
     split = (name.rpartition("/") for name in names)
     return {f"{layer}/{leaf}": f"{pairs[layer]}.{LEAVES[leaf]}" for layer, _, leaf in split if layer in pairs}
 
@@ -61,14 +64,16 @@ def from_torchvision(
     missing = [name for name in known if name not in state]
     if strict and (extra or missing):
         what = f"has no {min(missing)}" if missing else f"holds {min(extra)}, which the network has not"
-        raise ValueError(f"The state dict {what}. Is it of another depth, or with or without batch normalisation?")
+        raise InvalidValueError(
+            f"The state dict {what}. Is it of another depth, or with or without batch normalisation?"
+        )
     found: dict[str, Array] = {}
     for ours, theirs in names.items():
         layer = ours.rpartition("/")[0]
         if theirs in state and (head or layer not in dense[-1:]):
             found[ours] = _converted(state[theirs], _channels(shapes) if layer in dense[:1] else 0)
             if strict and found[ours].shape != shapes[ours]:
-                raise ValueError(
+                raise InvalidValueError(
                     f"{theirs} {state[theirs].shape} does not fit {ours} {shapes[ours]}. "
                     f"Build the network for the images and classes of the weights, or take them without their head?"
                 )

@@ -9,9 +9,11 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.containers.graph import Graph
 from sparkdl.nn.containers.sequential import Sequential
-from sparkdl.nn.layer import Array, Layer, Shape
+from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.batch_ensemble import MemberDense
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layout import Constants, Layout
@@ -39,7 +41,9 @@ def matching(names: Iterable[str], patterns: Sequence[str]) -> list[str]:
             found = {name for name in names if _matches(name, f"*/{plain}")}
         if not found:
             layers = dict.fromkeys(name.rpartition("/")[0] or name for name in names)
-            raise ValueError(f"{pattern!r} matches no parameter. The layers that have some are {', '.join(layers)}.")
+            raise InvalidValueError(
+                f"{pattern!r} matches no parameter. The layers that have some are {', '.join(layers)}."
+            )
         chosen = chosen - found if pattern.startswith("!") else chosen | found
     return [name for name in names if name in chosen]
 
@@ -58,7 +62,7 @@ def freeze(model: Model, params: Array, patterns: Sequence[str]) -> tuple[Model,
     chosen = matching(views, patterns)
     frozen, rest = with_constants(model, params, {name: views[name] for name in chosen})
     if not frozen.layout.num_trainable:
-        raise ValueError(f"{list(patterns)} freezes all parameters, and nothing is left to train.")
+        raise InvalidValueError(f"{list(patterns)} freezes all parameters, and nothing is left to train.")
     return frozen, rest
 
 
@@ -90,7 +94,7 @@ def replace_head(net: Layer, head: Layer | int) -> Layer:
     """
     found = _with_head(net, head)
     if found is None:
-        raise ValueError(
+        raise InvalidValueError(
             f"The last layer with parameters must be a Dense layer to be replaced; this {type(net).__name__} ends in "
             f"another. Build the net with the head that it should have."
         )
@@ -145,7 +149,7 @@ def take_weights(
     head = layout.trainable_segments[-1].name.split("/")[0] if layout.trainable_segments else ""
     lacking = [name for name in report.left if name not in kept and name.split("/")[0] != head]
     if not report.taken or (lacking and not partial):
-        raise ValueError(f"The weights do not fit the net, not even without its head, {head}: {report}.")
+        raise InvalidValueError(f"The weights do not fit the net, not even without its head, {head}: {report}.")
     for name, view in layout.views(params).items():
         if name in report.taken:
             view[...] = tensors[name]

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from sparkdl._typing import Shape
 from sparkdl.nn.containers.sequential import Concat, Sequential
-from sparkdl.nn.layer import Layer, Shape
+from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers._window import PairLike
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.pooling import AvgPool2D, GlobalAvgPool, MaxPool2D

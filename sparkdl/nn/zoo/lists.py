@@ -7,10 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from sparkdl._typing import Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input, Inputs
 from sparkdl.nn.containers.graph import Graph, Node
 from sparkdl.nn.containers.sequential import Sequential
-from sparkdl.nn.layer import Layer, Shape
+from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.attention import PositionalEncoding
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.pooling import GlobalAvgPool
@@ -90,7 +92,7 @@ def _over_lists(
     lists = [part for part in parts if len(part.shape) == 2 or (part.size and part.width > 1)]
     others = [part for part in parts if part not in lists]
     if not lists:
-        raise ValueError(
+        raise InvalidValueError(
             f"{name} reads columns of lists, and there are none. Describe one in data.columns, as "
             '{ kind = "categories", length = 50 }, or take a network for plain sequences, such as lstm_classifier.'
         )

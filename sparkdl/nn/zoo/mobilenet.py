@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from sparkdl.nn.layer import Layer, Shape
+from sparkdl._typing import Shape
+from sparkdl.errors import InvalidValueError
+from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.pooling import GlobalAvgPool
 from sparkdl.nn.zoo.parts import checked, conv_bn_relu, dropped, is_small
@@ -19,7 +21,7 @@ def mobilenet_v1(in_shape: Shape, classes: int, width: float = 1.0, dropout: flo
     `width` scales all filters. The first convolution has stride 2, or 1 for images (H, W, C) with a side under 64.
     """
     if not 0 < width < float("inf"):
-        raise ValueError(f"mobilenet_v1(width={width}): the factor of the filters must be finite and above 0.")
+        raise InvalidValueError(f"mobilenet_v1(width={width}): the factor of the filters must be finite and above 0.")
     channels = max(1, round(32 * width))
     layers = conv_bn_relu(channels, 3, 1 if is_small(in_shape) else 2, 1)
     for base, stride in BLOCKS:

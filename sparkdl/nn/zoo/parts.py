@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from sparkdl._typing import Shape
 from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.initializers import HeNormal, Ones, Zeros
-from sparkdl.nn.layer import Layer, Shape
+from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers._window import PairLike
 from sparkdl.nn.layers.activation import ReLU
 from sparkdl.nn.layers.conv import Conv2D

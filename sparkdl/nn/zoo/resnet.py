@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from sparkdl._typing import Shape
 from sparkdl.nn.containers.sequential import Residual, Sequential
-from sparkdl.nn.layer import Layer, Shape
+from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.activation import ReLU
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.pooling import GlobalAvgPool, MaxPool2D

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from sparkdl.nn.layer import Layer, Shape
+from sparkdl._typing import Shape
+from sparkdl.errors import InvalidValueError
+from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.attention import PositionalEncoding
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.embedding import Embedding
@@ -53,7 +55,9 @@ def transformer_classifier(
     that of the blocks.
     """
     if padding and vocabulary is None:
-        raise ValueError("transformer_classifier(padding=True) is for tokens; give the size of their vocabulary.")
+        raise InvalidValueError(
+            "transformer_classifier(padding=True) is for tokens; give the size of their vocabulary."
+        )
     mark = 0.0 if padding else None
     embedding = _embedding("transformer_classifier", in_shape, vocabulary, dim, padding) or [Dense(dim)]
     body = [TransformerBlock(heads, dropout=dropout, mask_value=mark) for _ in range(blocks)]
@@ -64,7 +68,7 @@ def transformer_classifier(
 def _embedding(name: str, in_shape: Shape, vocabulary: int | None, dim: int, padding: bool) -> list[Layer]:
     """The embedding of tokens (T,); nothing for vectors (T, D)."""
     if len(in_shape) != (2 if vocabulary is None else 1):
-        raise ValueError(
+        raise InvalidValueError(
             f"{name} takes sequences (T, D), or tokens (T,) with their vocabulary; got samples of shape "
             f"{tuple(in_shape)} with vocabulary={vocabulary}."
         )

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from sparkdl._typing import Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input, Inputs
 from sparkdl.nn.containers.graph import Graph, Node
 from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.initializers import Zeros
-from sparkdl.nn.layer import Layer, Shape
+from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.activation import ReLU
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.elementwise import Affine
@@ -107,7 +109,9 @@ def dlrm(
     parts = _parts("dlrm", in_shape)
     categories, numbers = ([part for part in parts if bool(part.size) == wanted] for wanted in (True, False))
     if not categories or not numbers:
-        raise ValueError("dlrm multiplies categories with numbers, and the table lacks one of them. Take dcn_v2.")
+        raise InvalidValueError(
+            "dlrm multiplies categories with numbers, and the table lacks one of them. Take dcn_v2."
+        )
     n = len(categories) + 1
     below = [i * n + j for i in range(n) for j in range(i)]  # each pair once
     dense = [columns_of(parts, numbers), TableEmbedding(numbers, dim), *_perceptron((*bottom, dim), 0.0)]
@@ -160,7 +164,7 @@ def _parts(name: str, in_shape: Shape) -> tuple[Input, ...]:
     if isinstance(in_shape, Inputs):
         return in_shape.parts
     if len(in_shape) != 1:
-        raise ValueError(f"{name} takes the columns of a table; samples here have shape {tuple(in_shape)}.")
+        raise InvalidValueError(f"{name} takes the columns of a table; samples here have shape {tuple(in_shape)}.")
     return tuple(Input(f"x{i}", (1,)) for i in range(in_shape[0]))
 
 

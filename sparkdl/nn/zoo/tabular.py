@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from sparkdl._typing import Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Inputs
 from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.initializers import LecunUniform
-from sparkdl.nn.layer import Shape
 from sparkdl.nn.layers.activation import ReLU
 from sparkdl.nn.layers.batch_ensemble import MemberDense, Members
 from sparkdl.nn.layers.dense import Dense
@@ -24,7 +25,7 @@ def tabular(
     of a table, of shape `Inputs`. (Gorishniy et al. 2025, TabM, arXiv:2410.24210.)
     """
     if not isinstance(in_shape, Inputs):
-        raise ValueError(
+        raise InvalidValueError(
             f"tabular takes the columns of a table, and samples here are plain arrays of shape {tuple(in_shape)}. Take "
             "mlp, or name scalar columns in data.features."
         )

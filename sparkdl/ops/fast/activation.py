@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import Real, Real1, kernel, single_kernel, takes
-from sparkdl.ops.activation import Array
 from sparkdl.ops.fast import elementary
 from sparkdl.ops.fast.elementary import ONE, ZERO
 

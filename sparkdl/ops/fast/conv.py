@@ -6,8 +6,9 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
 from sparkdl.compiled import Real2, Real3, Real4, Real6, kernel, takes
-from sparkdl.ops.window import Array, Shape, Window
+from sparkdl.ops.window import Window
 
 __all__ = ["gather_rows", "scatter_rows"]
 

@@ -6,11 +6,12 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import Real3, Real4, kernel, takes
 from sparkdl.ops.fast.images import place
 from sparkdl.ops.fast.products import lanewise_products
 from sparkdl.ops.phases import phases
-from sparkdl.ops.window import Array, Pair, Window
+from sparkdl.ops.window import Pair, Window
 
 __all__ = ["depthwise", "depthwise_grad_data", "depthwise_grad_weights"]
 

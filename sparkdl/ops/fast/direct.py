@@ -11,10 +11,11 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import Real1, Real4, kernel, takes
 from sparkdl.ops.fast.images import place
 from sparkdl.ops.fast.products import products
-from sparkdl.ops.window import Array, Pair, Window
+from sparkdl.ops.window import Pair, Window
 
 __all__ = ["correlate", "direct_grad_weights"]
 

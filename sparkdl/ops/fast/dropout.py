@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import Bool1, Real, Real1, kernel, takes
-from sparkdl.ops.dropout import Array
 
 __all__ = ["drop"]
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import Index1, Real2, kernel, takes
-from sparkdl.ops.embedding import Array
 
 __all__ = ["embed_grad"]
 

@@ -7,9 +7,10 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import Real, Real1, kernel, single_kernel, takes
 from sparkdl.ops.fast.elementary import HALF, ONE, TWO, exp, tanh
-from sparkdl.ops.gelu import CUBIC, LEAST_T, SINGLE, SLOPE, Array, exponent
+from sparkdl.ops.gelu import CUBIC, LEAST_T, SINGLE, SLOPE, exponent
 
 __all__ = ["gelu", "gelu_grad", "gelu_tanh", "gelu_tanh_grad"]
 

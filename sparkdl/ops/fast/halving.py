@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import Byte2, Real2, kernel, takes
-from sparkdl.ops.window import Array, Pair, Window
+from sparkdl.ops.window import Pair, Window
 
 __all__ = ["halves", "halving", "halving_grad", "largest_of_four"]
 

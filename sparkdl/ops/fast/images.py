@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from sparkdl._typing import Array
 from sparkdl.compiled import Real3, inline
-from sparkdl.ops.window import Array
 
 __all__ = ["place"]
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import Byte2, Real, Real2, exact_kernel, inline, takes
 from sparkdl.compiled.blas import multiplies_alone
 from sparkdl.compiled.byte_tiles import COLUMNS, GROUP, byte_tile, register_bytes
@@ -14,7 +15,6 @@ from sparkdl.ops.scratch import scratch
 
 __all__ = ["matmul_int8"]
 
-Array = np.ndarray[Any, np.dtype[Any]]
 
 MOST_TERMS = 1 << 17  # of a sum: 127 * 127 times as many are within 32 bits
 ROWS = 120  # of a block of inputs, which the second-level cache holds

@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import Double2, Real, Real1, Real2, Real3, inline, kernel, takes
-from sparkdl.ops.layer_norm import Array
 from sparkdl.ops.norm import ROW_ELEMENTS, repeat, unfold
 
 __all__ = ["group_norm", "group_norm_grad", "layer_norm", "layer_norm_grad"]

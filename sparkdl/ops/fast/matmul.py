@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import Real1, inline, kernel, memory, takes
 from sparkdl.compiled.blas import multiplies_alone, rows_are_alike
 from sparkdl.compiled.tiles import BYTES, square
@@ -23,7 +24,6 @@ from sparkdl.ops.scratch import scratch
 
 __all__ = ["add_matmul", "matmul"]
 
-Array = np.ndarray[Any, np.dtype[Any]]
 
 LEAST_WORK = 1_000_000  # multiply-adds; calling a kernel takes 4 microseconds more than calling NumPy
 LEAST_TERMS = 32  # of a sum; with fewer, most of the time goes into storing the sums

@@ -6,8 +6,9 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import Double1, Double2, Real1, Real2, kernel, takes
-from sparkdl.ops.norm import Array, Gate, fold, repeat, unfold
+from sparkdl.ops.norm import Gate, fold, repeat, unfold
 
 __all__ = ["batch_norm", "batch_norm_grad", "batch_norm_grad_sums", "channel_sum", "moment_sums"]
 

@@ -6,11 +6,11 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import inline
 
 __all__ = ["blocks", "take"]
 
-Array = np.ndarray[Any, np.dtype[Any]]
 
 U = tuple(np.uint64(k) for k in range(9))
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import Index2, Real2, Real3, kernel, takes
-from sparkdl.ops.piecewise import Array
 
 __all__ = ["piecewise", "piecewise_grad"]
 

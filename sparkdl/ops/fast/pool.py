@@ -11,11 +11,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import Byte2, Index1, Index2, Real2, kernel, takes
 from sparkdl.ops.fast.halving import halves, halving, halving_grad, largest_of_four
 from sparkdl.ops.fast.order import blocks, take
 from sparkdl.ops.pool import row_share
-from sparkdl.ops.window import Array, Pair, Window
+from sparkdl.ops.window import Pair, Window
 
 __all__ = ["avg_pool", "avg_pool_grad", "largest", "max_pool", "max_pool_grad"]
 

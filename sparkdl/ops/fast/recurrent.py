@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import Real1, Real2, single_kernel
 from sparkdl.ops.fast.elementary import sigmoid, tanh
-from sparkdl.ops.recurrent import Array
 
 __all__ = ["gru_step", "gru_step_grad", "lstm_step", "lstm_step_grad"]
 

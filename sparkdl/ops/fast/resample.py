@@ -6,9 +6,10 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import Index2, Real2, kernel, takes
 from sparkdl.ops.fast.order import blocks, take
-from sparkdl.ops.window import Array, Pair
+from sparkdl.ops.window import Pair
 
 __all__ = ["along_axes", "nearest_grad"]
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import Double1, Index1, Real, Real1, Real2, inline, single_kernel
 from sparkdl.ops.fast.elementary import ONE, ZERO, exp
-from sparkdl.ops.softmax import Array
 
 __all__ = ["cross_entropy", "log_softmax", "scores_grad", "softmax", "to_probabilities"]
 

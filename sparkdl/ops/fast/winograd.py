@@ -9,9 +9,10 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled import Real1, Real2, Real3, Real4, kernel, takes
 from sparkdl.ops.scratch import scratch
-from sparkdl.ops.window import Array, Block, Window
+from sparkdl.ops.window import Block, Window
 
 __all__ = ["gather_outputs", "narrow_filters", "scatter_inputs", "scatter_slopes", "widen_filters"]
 

@@ -8,10 +8,10 @@ from itertools import pairwise
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm import allgather, allreduce, cuts
 from sparkdl.data import Placement
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
-from sparkdl.nn import Array
 from sparkdl.train import Step, StepVector, apply_update
 from sparkdl.train.deterministic.tree_sum import Subtree, TreeSum, roots
 from sparkdl.train.deterministic.virtual_workers import VirtualWorkers

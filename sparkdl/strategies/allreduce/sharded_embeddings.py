@@ -8,9 +8,10 @@ from functools import reduce
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm import Transport, alltoallv
 from sparkdl.distributed.state_parts import ModelPart, ParameterSlice, StateParts
-from sparkdl.nn import Array, Model
+from sparkdl.nn import Model
 from sparkdl.train import StepVector
 from sparkdl.train.sparse.embedding_tables import LargeTables
 from sparkdl.train.sparse.working_set import WorkingSet

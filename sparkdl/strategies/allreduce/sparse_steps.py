@@ -12,10 +12,11 @@ from collections.abc import Callable
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm import allgatherv, recursive_doubling_allreduce
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.reduce.reduction import reducer_for
-from sparkdl.nn import Array, Exchange
+from sparkdl.nn import Exchange
 from sparkdl.optim.clip import norm
 from sparkdl.strategies.allreduce.sharded_embeddings import Lookup, TableShards
 from sparkdl.train import Step, StepVector

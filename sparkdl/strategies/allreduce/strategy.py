@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl import simulate
+from sparkdl._typing import Array
 from sparkdl.backends.base import Slots
 from sparkdl.comm.compress import Compressor, Uncompressed, break_even
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
@@ -26,9 +27,9 @@ from sparkdl.distributed.reduce.reduction import (
 )
 from sparkdl.distributed.reduce.sharded_optimizer import SlicedUpdate
 from sparkdl.distributed.state_parts import StateParts
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import NON_NEGATIVE
-from sparkdl.nn import Array, Exchange
+from sparkdl.nn import Exchange
 from sparkdl.optim.rule import ElementwiseRule
 from sparkdl.strategies.allreduce.deterministic_steps import VirtualSteps
 from sparkdl.strategies.allreduce.sharded_embeddings import TableShards
@@ -70,9 +71,11 @@ class AllReduce(PeerStrategy):
         super().__post_init__()
         check_algorithm(self.algorithm)
         if self.compressor != Uncompressed() and self.shard_optimizer:
-            raise ValueError("shard_optimizer reduces gradients in slices, which compressor does not. Give up one.")
+            raise InvalidValueError(
+                "shard_optimizer reduces gradients in slices, which compressor does not. Give up one."
+            )
         if self.shard_tables and (self.shard_optimizer or self.compressor != Uncompressed()):
-            raise ValueError(
+            raise InvalidValueError(
                 "shard_tables has a way of its own to send and to update. Leave out shard_optimizer and compressor."
             )
 

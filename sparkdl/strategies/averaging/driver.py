@@ -7,13 +7,14 @@ import time
 from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import Any
 
 import numpy as np
+from typing_extensions import Self
 
+from sparkdl._typing import Array
 from sparkdl.backends.base import Backend, Pace, Remote, Shards
 from sparkdl.data import Handle
-from sparkdl.nn import Array
 from sparkdl.nn.layout import Layout
 from sparkdl.optim import OuterOptimizer
 from sparkdl.strategies.tree_aggregate import evaluate_shard, tree_depth

@@ -8,8 +8,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm import Transport, allgatherv
-from sparkdl.nn import Array, Model
+from sparkdl.nn import Model
 from sparkdl.train.sparse.embedding_tables import LargeTables
 from sparkdl.train.sparse.working_set import WorkingSet
 

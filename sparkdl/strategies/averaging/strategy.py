@@ -15,6 +15,7 @@ from typing import Any, Literal
 import numpy as np
 
 from sparkdl import simulate
+from sparkdl._typing import Array
 from sparkdl.backends.base import Backend, Shards, Slots
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
@@ -26,8 +27,8 @@ from sparkdl.distributed.reduce.reduction import (
     reducer_for,
     restore_memories,
 )
+from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, NATURAL
-from sparkdl.nn import Array
 from sparkdl.optim import Average, Elastic, OuterOptimizer
 from sparkdl.strategies.averaging.driver import Rounds, RoundSteps, outer_state
 from sparkdl.strategies.averaging.rounds import ChangedRows, RoundWeights
@@ -79,13 +80,13 @@ class ModelAveraging(PeerStrategy):
             ("through", ("peers", "driver")),
         ):
             if getattr(self, name) not in known:
-                raise ValueError(f"{name} must be one of {', '.join(known)}; got {getattr(self, name)!r}.")
+                raise InvalidValueError(f"{name} must be one of {', '.join(known)}; got {getattr(self, name)!r}.")
         if self.through == "driver":
             kept = [n for n in ("optimizer_state", "statistics") if getattr(self, n) == "keep"]
             kept += ["elastic"] if self.elastic is not None else []
             kept += ["compressor"] if self.compressor != Uncompressed() else []
             if kept:
-                raise ValueError(
+                raise InvalidValueError(
                     f'{kept[0]}: between the rounds of through = "driver" workers hold nothing. Take "average" or '
                     '"reset", no elastic and no compressor; or through = "peers".'
                 )

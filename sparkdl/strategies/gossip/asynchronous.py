@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
+from sparkdl._typing import Array
 from sparkdl.backends.base import Endpoint
 from sparkdl.comm import CommError, Transport
 from sparkdl.comm.gossip import Bipartite, answer, ask, consensus_distance, stop_asking
@@ -15,7 +16,6 @@ from sparkdl.comm.transport.metered import Metered
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.reduce.reduction import reducer_for
 from sparkdl.distributed.worker.work_queue import AsyncSteps, Service
-from sparkdl.nn import Array
 from sparkdl.train import Part, StepSums, StepVector, apply_update
 
 __all__ = ["PairwiseSteps"]

@@ -14,6 +14,7 @@ from typing import Any, Literal
 import numpy as np
 
 from sparkdl import simulate
+from sparkdl._typing import Array
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.gossip import (
     Bipartite,
@@ -30,9 +31,8 @@ from sparkdl.comm.transport.metered import Metered
 from sparkdl.distributed.context import BY_RANK, WorkerContext, WorkerSteps
 from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.distributed.reduce.reduction import named_memories, reducer_for, restore_memories
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import COUNT, NATURAL, Interval
-from sparkdl.nn import Array
 from sparkdl.nn.layer import kind_of
 from sparkdl.strategies.gossip.asynchronous import PairwiseSteps
 from sparkdl.strategies.peer import PeerStrategy
@@ -79,7 +79,7 @@ class Gossip(PeerStrategy):
         super().__post_init__()
         known = ("adapt_then_combine", "combine_then_adapt")
         if self.order not in known:
-            raise ValueError(f"order must be one of {', '.join(known)}; got {self.order!r}.")
+            raise InvalidValueError(f"order must be one of {', '.join(known)}; got {self.order!r}.")
         if self.compressor != Uncompressed() and (self.push_sum or not self.topology.static):
             raise ConfigError(
                 "Gossip with a compressor needs neighbours that stay the same, and no push_sum; got topology "
@@ -89,7 +89,7 @@ class Gossip(PeerStrategy):
 
         rounds = [n for n in ("topology", "order", "push_sum", "compressor") if getattr(self, n) != _default(n)]
         if self.asynchronous and rounds:
-            raise ValueError(f"asynchronous gossip has no {rounds[0]}: pairs are drawn at random. Leave it out.")
+            raise InvalidValueError(f"asynchronous gossip has no {rounds[0]}: pairs are drawn at random. Leave it out.")
 
     def check(self, task: Task, workers: int) -> None:
         """Errors: ConfigError for a graph that does not suit the number of workers."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from sparkdl.nn import Array
+from sparkdl._typing import Array
 from sparkdl.strategies.model_parallel.channels import ExpectedArray
 from sparkdl.strategies.model_parallel.passes import StagePasses, UpdatePasses
 from sparkdl.strategies.model_parallel.schedule import Work

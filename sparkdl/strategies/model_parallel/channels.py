@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
 from sparkdl.backends.base import Endpoint
 from sparkdl.comm import CommError, Metered, Transport
 from sparkdl.distributed.worker.groups import NewGroup
-from sparkdl.nn import Array, Shape
 from sparkdl.strategies.model_parallel.grid import Grid
 
 __all__ = ["AHEAD", "ExpectedArray", "StageChannel", "StageChannels"]

@@ -10,7 +10,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl.nn import Array, SoftmaxCrossEntropy
+from sparkdl._typing import Array
+from sparkdl.nn import SoftmaxCrossEntropy
 from sparkdl.nn.losses.basic import kept_labels, row_weights
 from sparkdl.strategies.model_parallel.rows import RowExchange
 

@@ -7,12 +7,12 @@ from zlib import crc32
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm import cuts
 from sparkdl.comm.compress import Compressor
 from sparkdl.comm.compress.base import finite
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.reduce.reduction import MEMORY, CompressedSum
-from sparkdl.nn import Array
 from sparkdl.strategies.model_parallel.group_sum import GroupSum
 from sparkdl.train import StepVector
 

@@ -11,9 +11,10 @@ from itertools import pairwise
 
 import numpy as np
 
+from sparkdl._typing import Shape
 from sparkdl.distributed.state_parts import ModelPart, ParameterSlice, StateParts
 from sparkdl.errors import ConfigError
-from sparkdl.nn import Sequential, Shape, SoftmaxCrossEntropy
+from sparkdl.nn import Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.containers.sequential import Child
 from sparkdl.nn.cost import Cost
 from sparkdl.strategies.model_parallel.cuts import balanced_cuts

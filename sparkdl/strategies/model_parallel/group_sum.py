@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from sparkdl._typing import Array
 from sparkdl.comm import Transport
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.reduce.overlap import Buckets, ReductionThread
 from sparkdl.distributed.reduce.reduction import reducer_for
-from sparkdl.nn import Array
 from sparkdl.nn.layout import Segment
 
 __all__ = ["GroupSum"]

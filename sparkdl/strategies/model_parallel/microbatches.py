@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl.nn import Array
+from sparkdl._typing import Array
 from sparkdl.strategies.model_parallel.grid import Grid
 from sparkdl.train import Task
 from sparkdl.train.step.gradient import PartRows

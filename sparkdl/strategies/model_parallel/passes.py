@@ -13,9 +13,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext
-from sparkdl.nn import Array, Ctx, Exchange, SoftmaxCrossEntropy
+from sparkdl.nn import Ctx, Exchange, SoftmaxCrossEntropy
 from sparkdl.strategies.model_parallel.channels import AHEAD, ExpectedArray, StageChannel, StageChannels
 from sparkdl.strategies.model_parallel.classes import SlicedCrossEntropy
 from sparkdl.strategies.model_parallel.division import Division

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.backends.base import Endpoint
 from sparkdl.comm import Transport
 from sparkdl.comm.compress import Compressor, Uncompressed
@@ -14,7 +15,6 @@ from sparkdl.comm.compress.base import finite
 from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.reduce.overlap import BucketSize
-from sparkdl.nn import Array
 from sparkdl.optim.clip import norm
 from sparkdl.strategies.model_parallel.compression import StageCompression
 from sparkdl.strategies.model_parallel.division import Division

@@ -9,8 +9,8 @@ from typing import Literal
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm import Transport, allgather, allreduce, alltoallv, cuts, reduce_scatter
-from sparkdl.nn import Array
 
 __all__ = ["RowExchange"]
 

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
 from sparkdl.nn import (
-    Array,
     Container,
     Conv2D,
     Ctx,
@@ -25,7 +25,6 @@ from sparkdl.nn import (
     MultiHeadAttention,
     Params,
     ParamSpec,
-    Shape,
     TransformerBlock,
 )
 from sparkdl.nn.containers.sequential import Child

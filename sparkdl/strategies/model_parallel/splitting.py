@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 
+from sparkdl._typing import Shape
 from sparkdl.comm import cuts
 from sparkdl.distributed.state_parts import ParameterSlice
 from sparkdl.errors import ConfigError
@@ -25,7 +26,6 @@ from sparkdl.nn import (
     MaxPool2D,
     MultiHeadAttention,
     ReLU,
-    Shape,
     Sigmoid,
     SiLU,
     Softplus,

@@ -7,8 +7,9 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
+from sparkdl._typing import Array, Shape
 from sparkdl.distributed.state_parts import ParameterSlice
-from sparkdl.nn import Array, Container, Ctx, Grads, Layer, Layout, Model, Params, Shape
+from sparkdl.nn import Container, Ctx, Grads, Layer, Layout, Model, Params
 from sparkdl.nn.containers.sequential import Chain, Child, run_backward, run_forward
 from sparkdl.nn.gradients import Gradients, zero_untouched
 from sparkdl.nn.layout import Constants, Segment

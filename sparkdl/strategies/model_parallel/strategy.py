@@ -17,7 +17,7 @@ from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.reduce.overlap import MIB
 from sparkdl.distributed.reduce.reduction import from_zero
 from sparkdl.distributed.state_parts import StateParts
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import COUNT, NATURAL, NON_NEGATIVE
 from sparkdl.optim.rule import ElementwiseRule
 from sparkdl.simulate import SimulatedMode, SimulatedPipeline
@@ -84,25 +84,25 @@ class ModelParallel(PeerStrategy):
         object.__setattr__(self, "cuts", tuple(self.cuts))
         object.__setattr__(self, "split", tuple(self.split))
         if self.cuts and self.pipeline == "auto":
-            raise ValueError(
+            raise InvalidValueError(
                 f"cuts says where the stages begin, so pipeline is {len(self.cuts) + 1}. Write that in place of "
                 '"auto", or leave cuts out.'
             )
         if self.chunks > 1 and self.pipeline == 1:
-            raise ValueError(
+            raise InvalidValueError(
                 f"chunks = {self.chunks} are parts of stages, and pipeline is 1. Raise pipeline, or leave it out."
             )
         if self.schedule not in PIPELINE_SCHEDULES:
-            raise ValueError(f"schedule must be one of {', '.join(PIPELINE_SCHEDULES)}; got {self.schedule!r}.")
+            raise InvalidValueError(f"schedule must be one of {', '.join(PIPELINE_SCHEDULES)}; got {self.schedule!r}.")
 
         idle = [n for n, usual in (("schedule", "1f1b"), ("chunks", 1)) if getattr(self, n) != usual]
         if self.asynchronous and idle:
-            raise ValueError(
+            raise InvalidValueError(
                 f"asynchronous stages never wait for the end of a minibatch; {idle[0]} = {getattr(self, idle[0])!r} "
                 "arranges how others do. Leave one of them out."
             )
         if self.bucket_mb and self.compressor != Uncompressed():
-            raise ValueError(
+            raise InvalidValueError(
                 f"compressor sends gradients in one message after the pass, and bucket_mb = {self.bucket_mb:g} in "
                 "several before its end. Leave one of them out."
             )

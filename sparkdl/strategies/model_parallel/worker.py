@@ -8,11 +8,11 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm import Transport, recursive_doubling_allreduce
 from sparkdl.comm.compress import Compressor
 from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
-from sparkdl.nn import Array
 from sparkdl.strategies.model_parallel.asynchronous import AsynchronousPasses
 from sparkdl.strategies.model_parallel.channels import StageChannels
 from sparkdl.strategies.model_parallel.division import Division

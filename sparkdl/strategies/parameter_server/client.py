@@ -10,11 +10,11 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm import Transport
 from sparkdl.comm.compress import Compressor, Forgetful, Uncompressed, generator_for
 from sparkdl.comm.compress.memory import CompressorState
 from sparkdl.comm.transport.metered import Metered
-from sparkdl.nn import Array
 from sparkdl.strategies.parameter_server.factors import Factors
 from sparkdl.train import WorkingSet
 

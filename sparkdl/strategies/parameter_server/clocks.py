@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from sparkdl.nn import Array
+from sparkdl._typing import Array
 from sparkdl.optim import Clip
 from sparkdl.optim.clip import clip_by_norm, clip_by_value, norm
 from sparkdl.strategies.parameter_server.weights import Contribution, WeightShard

@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl.nn import Array
+from sparkdl._typing import Array
+from sparkdl.errors import InvalidValueError
 from sparkdl.nn.gradients import Fresh, add_product
 from sparkdl.nn.layout import Layout
 
@@ -94,7 +95,9 @@ class FactorCodec:
         known = tuple(zip(table, self.pieces, strict=True))
         wanted = sum(p.stop - p.start if r == DENSE else r * (p.rows + p.columns) for r, p in known)
         if values.size != wanted or any(r < DENSE or (r > DENSE and not p.columns) for r, p in known):
-            raise ValueError(f"a push of {values.size} numbers, where {wanted} would be right for its table {table}")
+            raise InvalidValueError(
+                f"a push of {values.size} numbers, where {wanted} would be right for its table {table}"
+            )
         for r, p in known:
             target = vec[p.start : p.stop]
             if r != DENSE:

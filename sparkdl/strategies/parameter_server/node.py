@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.backends.base import Endpoint
 from sparkdl.comm import CommError, Transport, allgather, broadcast
 from sparkdl.comm.transport.subgroup import Subgroup
@@ -18,7 +19,6 @@ from sparkdl.distributed.reduce.reduction import named_memories
 from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.distributed.worker.work_queue import Service
 from sparkdl.errors import TrainingError
-from sparkdl.nn import Array
 from sparkdl.optim import Clip
 from sparkdl.strategies.parameter_server.client import Answer, remembers
 from sparkdl.strategies.parameter_server.clocks import WholeClocks

@@ -7,9 +7,10 @@ import time
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.worker.groups import WorkerGroup
-from sparkdl.nn import Array, Exchange
+from sparkdl.nn import Exchange
 from sparkdl.optim.clip import norm
 from sparkdl.strategies.parameter_server.node import ServerNode
 from sparkdl.strategies.parameter_server.slices import ServerSettings

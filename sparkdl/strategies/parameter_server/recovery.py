@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.distributed.context import BY_RANK
 from sparkdl.distributed.recovery import METRIC_SUMS, SurvivorStates
 from sparkdl.distributed.reduce.reduction import MEMORY
-from sparkdl.nn import Array
 from sparkdl.strategies.parameter_server.node import PART
 from sparkdl.strategies.parameter_server.slices import WHOLE
 from sparkdl.train import Run

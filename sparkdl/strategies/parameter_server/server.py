@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm import CommError, Transport
 from sparkdl.comm.compress import Compressor, Uncompressed
-from sparkdl.nn import Array
 from sparkdl.strategies.parameter_server.client import TAG, Request, RequestKind
 from sparkdl.strategies.parameter_server.clocks import WholeClocks
 from sparkdl.strategies.parameter_server.factors import FactorCodec

@@ -9,13 +9,13 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm import Transport
 from sparkdl.comm.compress import Compressor, CompressorState, Uncompressed
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.reduce.reduction import restore_memories
 from sparkdl.distributed.reduce.sharded_optimizer import segments_within, slice_bounds
 from sparkdl.distributed.worker.groups import WorkerGroup
-from sparkdl.nn import Array
 from sparkdl.nn.layout import Segment
 from sparkdl.strategies.parameter_server.client import ServerClient, SliceClient
 from sparkdl.strategies.parameter_server.factors import Factors, at_rows

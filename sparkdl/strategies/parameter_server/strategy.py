@@ -13,7 +13,7 @@ from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.data import Placement
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.recovery import SurvivorStates
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import COUNT, NATURAL
 from sparkdl.strategies.parameter_server.recovery import restore
 from sparkdl.strategies.parameter_server.weights import Damping
@@ -83,16 +83,16 @@ class ParameterServer(PeerStrategy):
         super().__post_init__()
         for name, known in CHOICES.items():
             if getattr(self, name) not in known:
-                raise ValueError(f"{name} must be one of {', '.join(known)}; got {getattr(self, name)!r}.")
+                raise InvalidValueError(f"{name} must be one of {', '.join(known)}; got {getattr(self, name)!r}.")
         if self.dedicated and not self.servers:
             raise ConfigError("dedicated servers are so many of the workers: set strategy.servers to 1 or more.")
         if self.window > 1 and self.update_on == "servers":
-            raise ValueError(
+            raise InvalidValueError(
                 f"window = {self.window}: between two pushes workers update weights of their own. "
                 'Set update_on = "workers".'
             )
         if self.backup and not (self.whole_clocks and self.window == 1 and self.update_on == "servers"):
-            raise ValueError(
+            raise InvalidValueError(
                 f'backup = {self.backup} goes with consistency = "bsp", update_on = "servers" and window 1 only.'
             )
 

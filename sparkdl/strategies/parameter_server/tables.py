@@ -9,11 +9,11 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm import CommError, Transport
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.worker.groups import WorkerGroup
-from sparkdl.nn import Array
 from sparkdl.nn.layout import Segment
 from sparkdl.strategies.allreduce.sharded_embeddings import TableShards
 from sparkdl.strategies.parameter_server.client import TAG, Dtypes, Request, RequestKind, ServerClient

@@ -13,7 +13,7 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from sparkdl.nn import Array
+from sparkdl._typing import Array
 
 __all__ = [
     "Applied",

@@ -9,11 +9,11 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm import allgatherv, allreduce
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.distributed.worker.work_queue import AsyncSteps
-from sparkdl.nn import Array
 from sparkdl.strategies.parameter_server.node import ServerNode
 from sparkdl.strategies.parameter_server.pusher import Pusher
 from sparkdl.strategies.parameter_server.recovery import AT, RECENT

@@ -9,8 +9,8 @@ from typing import Any, Literal
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.errors import ConfigError
-from sparkdl.nn import Array
 from sparkdl.train.state import Run
 
 __all__ = ["Best", "Monitor", "MonitorMode", "direction"]

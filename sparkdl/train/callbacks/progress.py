@@ -12,7 +12,9 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Self, TextIO
+from typing import Any, TextIO
+
+from typing_extensions import Self
 
 from sparkdl.train.callbacks.base import Callback, Logs
 from sparkdl.train.state import Run

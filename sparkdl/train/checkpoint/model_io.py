@@ -14,15 +14,16 @@ import logging
 import posixpath
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 from typing import Any
 
 import numpy as np
 
 import sparkdl
-from sparkdl.errors import ConfigError, ModelFormatError, TrainingError
+from sparkdl._typing import Array
+from sparkdl.errors import ConfigError, InvalidValueError, ModelFormatError, TrainingError
 from sparkdl.inputs import Inputs
-from sparkdl.nn import Array, Model
+from sparkdl.nn import Model
 from sparkdl.nn.codec import decode_layer, decode_loss, encode
 from sparkdl.nn.layout import Constants
 from sparkdl.nn.transforms.quantize import int8_tensors, taken_apart
@@ -98,7 +99,7 @@ def model_files(state: ModelState) -> dict[str, bytes]:
     description = {
         "format_version": FORMAT_VERSION if model.constants else FLOATS_VERSION,
         "sparkdl_version": sparkdl.__version__,
-        "created": state.created or datetime.now(UTC).isoformat(timespec="seconds"),
+        "created": state.created or datetime.now(timezone.utc).isoformat(timespec="seconds"),
         "net": encode(model.net),
         "loss": encode(model.loss),
         "in_shape": list(model.in_shape),
@@ -141,18 +142,18 @@ def _load(files: Files, path: str) -> ModelState:
     text = read_sealed(files, posixpath.join(path, MODEL))
     _check_version(path, text)
     if len(json.dumps(text["net"])) > MOST_NET:
-        raise ValueError(f"a net is described by at most {MOST_NET:,} characters")
+        raise InvalidValueError(f"a net is described by at most {MOST_NET:,} characters")
     in_shape = Inputs.from_json(text["inputs"]) if text.get("inputs") else tuple(text["in_shape"])
     model = Model(decode_layer(text["net"]), decode_loss(text["loss"]), in_shape)
     if text["dtype"] not in ("float32", "float64"):
-        raise ValueError(f'dtype must be "float32" or "float64"; got {text["dtype"]!r}')
+        raise InvalidValueError(f'dtype must be "float32" or "float64"; got {text["dtype"]!r}')
     most = model.layout.size * np.dtype(text["dtype"]).itemsize + HEADER_BYTES
     weights = _read(files, posixpath.join(path, WEIGHTS), text["weights"], most)
     history = _read(files, posixpath.join(path, HISTORY), text.get("history"), MOST_BYTES)  # 0.1.0 did not seal it
     tensors, matrices = taken_apart(unpack(weights))
     if matrices:
         if any(model.layout.shapes().get(name) != matrix.shape for name, matrix in matrices.items()):
-            raise ValueError(f"its int8 weights {', '.join(matrices)} are not those of its net")
+            raise InvalidValueError(f"its int8 weights {', '.join(matrices)} are not those of its net")
         model = replace(model, constants=Constants(matrices))
     params = np.empty(sum(t.size for t in tensors.values()), text["dtype"])  # whatever the description claims
     fill(params, path, tensors, model.layout)
@@ -163,7 +164,7 @@ def _load(files: Files, path: str) -> ModelState:
 def _read(files: Files, path: str, expected: Mapping[str, Any] | None, most: int) -> bytes:
     """A file of at most `most` bytes, and the one that was sealed."""
     if (size := files.size(path)) > most:
-        raise ValueError(f"{path} has {size:,} bytes, more than the {most:,} that could be expected")
+        raise InvalidValueError(f"{path} has {size:,} bytes, more than the {most:,} that could be expected")
     data = files.read_bytes(path)
     if expected is not None:
         check_seal(data, expected, "contents")

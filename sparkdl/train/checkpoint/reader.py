@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import sparkdl
-from sparkdl.errors import ModelFormatError
-from sparkdl.nn import Array
+from sparkdl._typing import Array
+from sparkdl.errors import InvalidValueError, ModelFormatError
 from sparkdl.storage.files import Files, NoFileError
 from sparkdl.storage.folders import published
 from sparkdl.storage.records import read_sealed
@@ -86,7 +86,7 @@ def _read(files: Files, path: str) -> Checkpoint:
             f"{FORMAT_VERSION}. Upgrade sparkdl, or start in another folder."
         )
     if missing := [name for name in PARTS if name not in state]:
-        raise ValueError(f"its state has no {missing[0]}")
+        raise InvalidValueError(f"its state has no {missing[0]}")
     tensors = _tensors(files, place, state["tensors"])
     return Checkpoint(path, state, _joined(files, path, state, tensors) if "builds_on" in state else tensors)
 
@@ -97,7 +97,7 @@ def _joined(files: Files, path: str, state: Mapping[str, Any], own: Mapping[str,
     try:
         whole = _tensors(files, published(files, base, (STATE, TENSORS)), state["builds_on"])
     except DAMAGED as e:
-        raise ValueError(f"it builds on {base}, which cannot be used: {e}") from e
+        raise InvalidValueError(f"it builds on {base}, which cannot be used: {e}") from e
     return with_base(state, own, whole)
 
 

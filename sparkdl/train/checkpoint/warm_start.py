@@ -10,8 +10,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl.errors import ModelFormatError
-from sparkdl.nn import Array, Layout, take_weights
+from sparkdl._typing import Array
+from sparkdl.errors import InvalidValueError, ModelFormatError
+from sparkdl.nn import Layout, take_weights
 from sparkdl.storage.files import Files
 from sparkdl.storage.folders import published
 from sparkdl.storage.records import read_sealed
@@ -105,7 +106,7 @@ def read_weights(files: Files, path: str) -> SavedWeights:
             data, net = text["data"], text["net"]
         tensors = unpack(raw)
         if any(tensor.dtype == np.int8 for tensor in tensors.values()):
-            raise ValueError("int8 weights are for predictions. Start from the model that they were made of.")
+            raise InvalidValueError("int8 weights are for predictions. Start from the model that they were made of.")
         return SavedWeights(name, tensors, seal(raw)["crc32"], data, net)
     except FileNotFoundError as e:
         raise ModelFormatError(f"There are no weights in {path}: {name} does not exist.") from e

@@ -19,9 +19,10 @@ from typing import Any
 import numpy as np
 
 import sparkdl
+from sparkdl._typing import Array
 from sparkdl.compiled import kernels_in_use
 from sparkdl.errors import ConfigError, ModelFormatError
-from sparkdl.nn import Array, Layout
+from sparkdl.nn import Layout
 from sparkdl.storage.files import Files
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.records import sealed

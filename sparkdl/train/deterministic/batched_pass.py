@@ -16,9 +16,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
 from sparkdl.compiled import enabled
 from sparkdl.compiled.blas import alike_rows
-from sparkdl.nn import Array, Conv2D, Ctx, Dense, Layer, Model, Sequential, Shape
+from sparkdl.nn import Conv2D, Ctx, Dense, Layer, Model, Sequential
 from sparkdl.nn.containers._fusion import EXACT
 from sparkdl.nn.containers.sequential import run_backward, run_forward
 from sparkdl.nn.gradients import Fresh, Gradients, add_product, wanted, zero_untouched

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 
 import numpy as np
 
-from sparkdl.nn import Array
+from sparkdl._typing import Array
 
 __all__ = ["Arrays", "Subtree", "TreeSum", "roots"]
 

@@ -9,10 +9,11 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
 from sparkdl.compiled.blas import multiplies_alone, multiply_alone
 from sparkdl.data import Placement
 from sparkdl.errors import ConfigError
-from sparkdl.nn import Array, Container, Layer, Shape
+from sparkdl.nn import Container, Layer
 from sparkdl.train.deterministic.batched_pass import JointPass, JointRows
 from sparkdl.train.deterministic.tree_sum import Arrays, TreeSum, roots
 from sparkdl.train.step.gradient import ShardWorker, Share

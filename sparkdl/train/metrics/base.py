@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import Any, ClassVar, Literal
 
-from sparkdl.nn import Array, Shape
+from sparkdl._typing import Array, Shape
 
 __all__ = ["Metric", "ratio"]
 

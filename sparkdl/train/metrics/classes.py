@@ -9,7 +9,8 @@ from typing import Any, ClassVar, Literal
 
 import numpy as np
 
-from sparkdl.nn import Array, Shape
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
 from sparkdl.train.metrics.base import Metric, ratio
 
 __all__ = [
@@ -95,7 +96,7 @@ class TopKAccuracy(RankMetric):
 
     def __post_init__(self) -> None:
         if self.k < 1:
-            raise ValueError(f"TopK needs an integer k >= 1; got {self.k}.")
+            raise InvalidValueError(f"TopK needs an integer k >= 1; got {self.k}.")
 
     @property
     def name(self) -> str:
@@ -103,7 +104,9 @@ class TopKAccuracy(RankMetric):
 
     def size(self, out_shape: Shape) -> int:
         if self.k >= _num_classes(self, out_shape):
-            raise ValueError(f"TopK(k={self.k}) is always 1 for outputs of shape {out_shape}; choose a k below K.")
+            raise InvalidValueError(
+                f"TopK(k={self.k}) is always 1 for outputs of shape {out_shape}; choose a k below K."
+            )
         return 2
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
@@ -157,7 +160,9 @@ class _PerClass(Metric):
 
     def __post_init__(self) -> None:
         if self.average not in ("macro", "micro", "binary"):
-            raise ValueError(f'{type(self).__name__} needs average="macro", "micro" or "binary"; got {self.average!r}.')
+            raise InvalidValueError(
+                f'{type(self).__name__} needs average="macro", "micro" or "binary"; got {self.average!r}.'
+            )
 
     @property
     def name(self) -> str:
@@ -167,7 +172,9 @@ class _PerClass(Metric):
     def size(self, out_shape: Shape) -> int:
         classes = _num_classes(self, out_shape)
         if self.average == "binary" and classes != 2:
-            raise ValueError(f'{self} is for two classes; outputs {out_shape} tell {classes}. Take average="macro".')
+            raise InvalidValueError(
+                f'{self} is for two classes; outputs {out_shape} tell {classes}. Take average="macro".'
+            )
         return 3 * classes
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
@@ -234,7 +241,7 @@ class AUC(Metric):
 
     def __post_init__(self) -> None:
         if self.bins < 2:
-            raise ValueError(f"AUC needs an integer bins >= 2; got {self.bins}.")
+            raise InvalidValueError(f"AUC needs an integer bins >= 2; got {self.bins}.")
 
     @property
     def name(self) -> str:
@@ -242,7 +249,7 @@ class AUC(Metric):
 
     def size(self, out_shape: Shape) -> int:
         if _num_classes(self, out_shape) != 2:
-            raise ValueError(f"AUC is for two classes; outputs have shape {out_shape}.")
+            raise InvalidValueError(f"AUC is for two classes; outputs have shape {out_shape}.")
         return 2 * self.bins
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
@@ -273,7 +280,9 @@ class AUC(Metric):
 def _num_classes(metric: Metric, out_shape: Shape) -> int:
     """K of outputs (K,); 2 for (1,)."""
     if len(out_shape) != 1:
-        raise ValueError(f"{metric.name} takes outputs of shape (K,), one for each class; the net gives {out_shape}.")
+        raise InvalidValueError(
+            f"{metric.name} takes outputs of shape (K,), one for each class; the net gives {out_shape}."
+        )
     return max(2, out_shape[0])
 
 

@@ -12,7 +12,9 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.nn import Array, Loss, Shape
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
+from sparkdl.nn import Loss
 from sparkdl.train.metrics.base import Metric
 from sparkdl.train.metrics.classes import (
     AUC,
@@ -49,7 +51,7 @@ def encode_metric(metric: Metric) -> dict[str, Any]:
     for kind, build in METRICS.items():
         if build is type(metric):
             return {"kind": kind, **vars(metric)}
-    raise ValueError(f"{metric} cannot be written as data: its class is not in METRICS ({', '.join(METRICS)}).")
+    raise InvalidValueError(f"{metric} cannot be written as data: its class is not in METRICS ({', '.join(METRICS)}).")
 
 
 def decode_metric(data: str | Mapping[str, Any]) -> Metric:
@@ -62,11 +64,11 @@ def decode_metric(data: str | Mapping[str, Any]) -> Metric:
     if kind not in METRICS:
         close = difflib.get_close_matches(str(kind), METRICS, n=1)
         hint = f"Did you mean {close[0]!r}?" if close else f"Known: {', '.join(METRICS)}."
-        raise ValueError(f"There is no metric {kind!r}. {hint}")
+        raise InvalidValueError(f"There is no metric {kind!r}. {hint}")
     try:
         return METRICS[kind](**table)
     except TypeError as e:
-        raise ValueError(f"metric {kind!r}: {e}") from e
+        raise InvalidValueError(f"metric {kind!r}: {e}") from e
 
 
 def default_metrics(loss: Loss) -> tuple[Metric, ...]:
@@ -92,16 +94,16 @@ class MetricSet:
     def __post_init__(self) -> None:
         object.__setattr__(self, "metrics", tuple(self.metrics))
         if len(set(self.names)) < len(self.names):
-            raise ValueError(f"Metrics must differ in name; got {', '.join(self.names)}.")
+            raise InvalidValueError(f"Metrics must differ in name; got {', '.join(self.names)}.")
         if self.metrics and not self.loss.comparable:
-            raise ValueError(
+            raise InvalidValueError(
                 f"No metric goes with {type(self.loss).__name__}, which compares no targets with predictions."
             )
         for metric in self.metrics:
             fits = _probabilities(self.loss) if metric.target == "classes" else self.loss.target == "values"
             if not fits:
                 kind = "probabilities of classes" if metric.target == "classes" else "values"
-                raise ValueError(
+                raise InvalidValueError(
                     f"{metric.name} compares {kind}, which {type(_told(self.loss)).__name__} does not predict. "
                     f"Take {' and '.join(m.name for m in default_metrics(self.loss))}, or others of their kind."
                 )

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from sparkdl.nn import Array, Shape
+from sparkdl._typing import Array, Shape
 from sparkdl.train.metrics.base import Metric, ratio
 
 __all__ = ["R2", "MeanAbsoluteError", "MeanSquaredError"]

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl.nn import Array
+from sparkdl._typing import Array
 
 __all__ = ["Usage", "WorkerTable", "place_of_process"]
 

@@ -12,7 +12,9 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from sparkdl.nn import Array, Layout
+from sparkdl._typing import Array
+from sparkdl.errors import InvalidValueError
+from sparkdl.nn import Layout
 from sparkdl.train.sparse.embedding_tables import LargeTables
 
 __all__ = ["CUT", "ROWS", "RowMarks", "TableRows"]
@@ -58,7 +60,7 @@ class TableRows:
             if name.endswith(CUT):
                 there = found[name.removesuffix(CUT)] = whole[name.removesuffix(CUT)]
                 if (a.dtype, a.shape[:-1]) != (there.dtype, there.shape[:-1]):
-                    raise ValueError(f"{name}, {a.dtype} {a.shape}, is no part of {there.dtype} {there.shape}")
+                    raise InvalidValueError(f"{name}, {a.dtype} {a.shape}, is no part of {there.dtype} {there.shape}")
                 for at in np.ndindex(a.shape[:-1]):
                     self._put(a[at], there[at])
         return found
@@ -70,7 +72,9 @@ class TableRows:
         places = list(self._places(whole))
         ends = np.cumsum([len(at) * values.shape[1] for values, at in places])
         if len(own) != ends[-1]:
-            raise ValueError(f"{len(self.rows):,} rows, and all but tables, are {ends[-1]:,} numbers, not {len(own):,}")
+            raise InvalidValueError(
+                f"{len(self.rows):,} rows, and all but tables, are {ends[-1]:,} numbers, not {len(own):,}"
+            )
         for (values, at), part in zip(places, np.split(own, ends[:-1]), strict=True):
             values[at] = part.reshape(len(at), values.shape[1])
 

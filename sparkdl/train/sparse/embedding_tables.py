@@ -7,11 +7,14 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property
-from typing import NamedTuple, Self
+from typing import NamedTuple
 
 import numpy as np
+from typing_extensions import Self
 
-from sparkdl.nn import Array, Model
+from sparkdl._typing import Array
+from sparkdl.errors import InvalidValueError
+from sparkdl.nn import Model
 from sparkdl.nn.transforms.sparse_lookups import table_lookups
 
 __all__ = ["LargeTable", "LargeTables"]
@@ -69,7 +72,7 @@ class LargeTables:
         wrong = (numbers != values) | (numbers < 0) | (numbers >= self._sizes)
         if wrong.any():
             row, at = np.argwhere(wrong)[0]
-            raise ValueError(
+            raise InvalidValueError(
                 f"{self.names[at]} has rows 0..{self._sizes[at] - 1}; got index {values[row, at]:g}. Map the values "
                 "first, or make the table larger."
             )

@@ -16,7 +16,8 @@ from itertools import pairwise
 
 import numpy as np
 
-from sparkdl.nn import Array, Layout, Model
+from sparkdl._typing import Array
+from sparkdl.nn import Layout, Model
 from sparkdl.nn.layout import Segment
 from sparkdl.optim.clip import norm
 from sparkdl.train.config import Task

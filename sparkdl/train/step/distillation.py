@@ -6,8 +6,9 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.fields import POSITIVE, UNIT, check_fields
-from sparkdl.nn import Array, Loss, Model, SoftmaxCrossEntropy
+from sparkdl.nn import Loss, Model, SoftmaxCrossEntropy
 
 __all__ = ["Teacher"]
 

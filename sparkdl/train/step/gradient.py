@@ -14,8 +14,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.data import Handle, ShardReader, augment
-from sparkdl.nn import Array, Ctx, Exchange
+from sparkdl.nn import Ctx, Exchange
 from sparkdl.nn.model import Objective
 from sparkdl.train.config import Task
 from sparkdl.train.profiling.profile import Profile

@@ -6,7 +6,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from sparkdl.nn import Array, Loss
+from sparkdl._typing import Array
+from sparkdl.nn import Loss
 
 __all__ = ["Mixture", "mixture"]
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl.nn import Array
+from sparkdl._typing import Array
 from sparkdl.train.deterministic.tree_sum import TreeSum
 from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.profiling.usage import Usage, place_of_process

@@ -20,8 +20,9 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.compiled.blas import fill_buffer, multiply_alone
-from sparkdl.nn import Array, Ctx, Exchange, Layer, Model
+from sparkdl.nn import Ctx, Exchange, Layer, Model
 from sparkdl.nn.model import Objective, Sums
 
 __all__ = ["Threads", "cores"]

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Self
 
 import numpy as np
 from numpy.typing import DTypeLike
+from typing_extensions import Self
 
-from sparkdl.nn import Array
+from sparkdl._typing import Array
 from sparkdl.nn.layout import Layout
 
 __all__ = ["StepVector"]

@@ -13,8 +13,8 @@ import pytest
 
 import sparkdl
 from sparkdl import nn
+from sparkdl._typing import Array
 from sparkdl.errors import ConfigError
-from sparkdl.nn import Array
 from sparkdl.train.metrics import MeanAbsoluteError
 
 ROWS = 6000

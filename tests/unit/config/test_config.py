@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 import re
 import sys
-import tomllib
 from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
 
 import pytest
+import tomllib
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
-import tomllib
 from dataclasses import fields, is_dataclass
 from pathlib import Path
 from typing import get_type_hints
+
+import tomllib
 
 from sparkdl.config import Config, from_dict, to_dict
 from sparkdl.config.schema import arms, slots

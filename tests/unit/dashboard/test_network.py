@@ -5,9 +5,10 @@ from typing import Any
 import pytest
 
 from sparkdl import nn
+from sparkdl._typing import Shape
 from sparkdl.dashboard import network as module
 from sparkdl.dashboard.network import described_network
-from sparkdl.nn import Graph, Layer, Model, Node, Shape
+from sparkdl.nn import Graph, Layer, Model, Node
 from sparkdl.nn.zoo import ZOO
 
 

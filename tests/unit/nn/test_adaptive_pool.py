@@ -7,7 +7,8 @@ import math
 import numpy as np
 import pytest
 
-from sparkdl.nn import AdaptiveAvgPool1D, AdaptiveAvgPool2D, AdaptiveMaxPool1D, AdaptiveMaxPool2D, Array, Ctx, Layer
+from sparkdl._typing import Array
+from sparkdl.nn import AdaptiveAvgPool1D, AdaptiveAvgPool2D, AdaptiveMaxPool1D, AdaptiveMaxPool2D, Ctx, Layer
 from tests.support.onnx_node import channels_first, channels_last
 
 RNG = np.random.default_rng(37)

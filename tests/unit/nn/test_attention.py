@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 from scipy.special import softmax
 
+from sparkdl._typing import Array
 from sparkdl.nn import (
-    Array,
     CrossAttention,
     Ctx,
     Graph,

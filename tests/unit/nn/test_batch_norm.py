@@ -7,7 +7,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
-from sparkdl.nn.layer import Array, Ctx
+from sparkdl._typing import Array
+from sparkdl.nn.layer import Ctx
 from sparkdl.nn.layers.normalization import BatchNorm
 from sparkdl.ops import norm
 from sparkdl.ops.norm import batch_norm, batch_norm_grad, batch_norm_grad_sums, channel_sum, mean_var, moment_sums

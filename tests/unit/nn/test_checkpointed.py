@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from sparkdl._typing import Array
 from sparkdl.nn import (
     MSE,
-    Array,
     BatchNorm,
     Checkpointed,
     Conv2D,

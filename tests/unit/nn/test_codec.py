@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import json
-import tomllib
 from dataclasses import dataclass, field
 
 import numpy as np
 import pytest
+import tomllib
 
+from sparkdl._typing import Array, Shape
 from sparkdl.nn import (
     MSE,
-    Array,
     BatchNorm,
     Concat,
     Constant,
@@ -27,7 +27,6 @@ from sparkdl.nn import (
     ReLU,
     Residual,
     Sequential,
-    Shape,
     SoftmaxCrossEntropy,
 )
 from sparkdl.nn.codec import decode_layer, decode_loss, encode

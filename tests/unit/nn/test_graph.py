@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import json
-import tomllib
 import tracemalloc
 from typing import Any
 
 import numpy as np
 import pytest
+import tomllib
 
+from sparkdl._typing import Array
 from sparkdl.nn import (
     MSE,
-    Array,
     BatchNorm,
     Concat,
     Conv2D,

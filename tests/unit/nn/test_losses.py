@@ -9,8 +9,9 @@ import numpy as np
 import pytest
 import scipy.special
 
+from sparkdl._typing import Array
 from sparkdl.compiled import compiling
-from sparkdl.nn import MAE, MSE, Array, BinaryCrossEntropy, Huber, Loss, SoftmaxCrossEntropy
+from sparkdl.nn import MAE, MSE, BinaryCrossEntropy, Huber, Loss, SoftmaxCrossEntropy
 
 LN2 = math.log(2)
 

@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 import pytest
 
+from sparkdl._typing import Array, Shape
 from sparkdl.nn import (
     MAE,
     MSE,
-    Array,
     BatchNorm,
     BinaryCrossEntropy,
     Ctx,
@@ -29,7 +29,6 @@ from sparkdl.nn import (
     ParamSpec,
     ReLU,
     Sequential,
-    Shape,
     Sigmoid,
     Softmax,
     SoftmaxCrossEntropy,

@@ -12,11 +12,11 @@ import numpy as np
 import onnx
 import pytest
 
+from sparkdl._typing import Array, Shape
 from sparkdl.inputs import Inputs
 from sparkdl.nn import (
     LSTM,
     MSE,
-    Array,
     Concat,
     Conv2D,
     Ctx,
@@ -32,7 +32,6 @@ from sparkdl.nn import (
     Permute,
     ReLU,
     Sequential,
-    Shape,
 )
 from sparkdl.nn.onnx import Imported, from_onnx, to_onnx
 from sparkdl.nn.onnx.common import library

@@ -10,21 +10,8 @@ import numpy as np
 import pytest
 from onnx import TensorProto, helper, numpy_helper
 
-from sparkdl.nn import (
-    GELU,
-    LSTM,
-    MSE,
-    Array,
-    Ctx,
-    Dense,
-    Graph,
-    Input,
-    Layout,
-    Model,
-    MultiHeadAttention,
-    Sequential,
-    SiLU,
-)
+from sparkdl._typing import Array
+from sparkdl.nn import GELU, LSTM, MSE, Ctx, Dense, Graph, Input, Layout, Model, MultiHeadAttention, Sequential, SiLU
 from sparkdl.nn.onnx import from_onnx, to_onnx
 from tests.support.onnx_cases import claimed, outputs, refusals
 from tests.support.onnx_foreign import Foreign, close, onnx_outputs

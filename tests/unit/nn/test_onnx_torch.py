@@ -13,7 +13,8 @@ import numpy as np
 import onnx
 import pytest
 
-from sparkdl.nn import MSE, Array, Ctx, Model, Shape
+from sparkdl._typing import Array, Shape
+from sparkdl.nn import MSE, Ctx, Model
 from sparkdl.nn.onnx import from_onnx, to_onnx
 from tests.catalogue import GOLDEN
 from tests.support.onnx_cases import outputs

@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 from scipy.special import expit, rel_entr, softmax
 
+from sparkdl._typing import Array
 from sparkdl.nn import (
     MAE,
     MSE,
-    Array,
     BinaryCrossEntropy,
     BinaryHinge,
     CosineDistance,

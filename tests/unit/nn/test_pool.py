@@ -9,8 +9,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from sparkdl._typing import Array
 from sparkdl.compiled import compiling
-from sparkdl.nn.layer import Array, Ctx, Layer
+from sparkdl.nn.layer import Ctx, Layer
 from sparkdl.nn.layers.conv1d import MaxPool1D
 from sparkdl.nn.layers.pooling import AvgPool2D, GlobalAvgPool, MaxPool2D
 from sparkdl.ops import pool

@@ -8,9 +8,10 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
+from sparkdl._typing import Array
 from sparkdl.backends.spark.serialization import from_bytes, to_bytes
 from sparkdl.errors import ModelFormatError
-from sparkdl.nn import Array, Model, thaw
+from sparkdl.nn import Model, thaw
 from sparkdl.nn.transforms.quantize import quantized
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.tensors import pack, unpack

@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 from scipy.special import expit
 
-from sparkdl.nn import GRU, LSTM, MSE, Array, Ctx, Embedding, Layout, Model, Sequential, SimpleRNN
+from sparkdl._typing import Array
+from sparkdl.nn import GRU, LSTM, MSE, Ctx, Embedding, Layout, Model, Sequential, SimpleRNN
 from sparkdl.nn.layers.dropout import draw_kept
 from tests.support.onnx_node import run_node
 

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from sparkdl import optim
+from sparkdl._typing import Array
 from sparkdl.nn import (
     GRU,
     LSTM,
-    Array,
     Checkpointed,
     Conv1D,
     Ctx,

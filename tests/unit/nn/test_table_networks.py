@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 
 from sparkdl import optim
-from sparkdl.nn import Array, Ctx, Input, Inputs, Layer, Model, SoftmaxCrossEntropy
+from sparkdl._typing import Array
+from sparkdl.nn import Ctx, Input, Inputs, Layer, Model, SoftmaxCrossEntropy
 from sparkdl.nn.zoo import (
     dcn_v2,
     deepfm,

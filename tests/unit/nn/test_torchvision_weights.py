@@ -10,8 +10,9 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
+from sparkdl._typing import Array
 from sparkdl.errors import ModelFormatError
-from sparkdl.nn import Array, Ctx, Layout, from_torchvision
+from sparkdl.nn import Ctx, Layout, from_torchvision
 from sparkdl.nn.transforms.torchvision import is_torchvision, torchvision_names
 from sparkdl.nn.zoo import ZOO
 from sparkdl.storage import LocalFiles

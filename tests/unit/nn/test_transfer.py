@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 
 from sparkdl import nn, optim
-from sparkdl.nn import Array, Ctx, Model
+from sparkdl._typing import Array
+from sparkdl.nn import Ctx, Model
 from sparkdl.nn.gradients import Gradients
 from sparkdl.nn.transforms.transfer import matching
 from sparkdl.nn.zoo import ZOO

@@ -8,8 +8,8 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
+from sparkdl._typing import Array
 from sparkdl.nn import (
-    Array,
     BatchNorm,
     Container,
     Conv2D,

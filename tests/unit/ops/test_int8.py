@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 
+from sparkdl._typing import Array
 from sparkdl.compiled import compiling
-from sparkdl.nn import Array
 from sparkdl.ops.int8 import Int8Matrix, matmul_int8
 
 pytest.importorskip("numba")

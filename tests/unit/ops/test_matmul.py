@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from sparkdl._typing import Array
 from sparkdl.compiled import compiling, memory
 from sparkdl.compiled.blas import alike_rows
-from sparkdl.nn import Array
 from sparkdl.ops.matmul import add_matmul, matmul
 
 pytest.importorskip("numba")

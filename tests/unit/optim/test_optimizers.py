@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
+from sparkdl._typing import Array
 from sparkdl.optim import LAMB, LARS, SGD, AdaGrad, Adam, AdamW, ElementwiseRule, Nadam, Optimizer, RMSProp, Rule
-from sparkdl.optim.base import Array
 from sparkdl.optim.blocks import BLOCK, Span, norm, runs, tensors
 
 Plain = Callable[[Any, float, list[float], list[float]], float]

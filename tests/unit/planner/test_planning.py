@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import itertools
 import json
-import tomllib
 from pathlib import Path
 
 import pytest
+import tomllib
 from pyspark.sql import DataFrame, SparkSession
 
 import sparkdl

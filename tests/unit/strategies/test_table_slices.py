@@ -7,9 +7,10 @@ from collections.abc import Sequence
 import numpy as np
 import pytest
 
+from sparkdl._typing import Array
 from sparkdl.comm import CommError
 from sparkdl.comm.compress import Uncompressed
-from sparkdl.nn import Array, Dense, Embedding, Flatten, Model, Sequential, SoftmaxCrossEntropy
+from sparkdl.nn import Dense, Embedding, Flatten, Model, Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.layout import Segment
 from sparkdl.strategies.allreduce.sharded_embeddings import TableShards
 from sparkdl.strategies.parameter_server.client import TAG, Request, RequestKind

@@ -8,10 +8,11 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
+from sparkdl._typing import Array
 from sparkdl.api import TrainedModel, fit
 from sparkdl.data import Augmentation, ColorJitter, DataSpec, Flip, RandomCrop
 from sparkdl.errors import ConfigError
-from sparkdl.nn import MSE, Array, Dense, Flatten, Loss, Sequential, SoftmaxCrossEntropy
+from sparkdl.nn import MSE, Dense, Flatten, Loss, Sequential, SoftmaxCrossEntropy
 from sparkdl.optim import SGD
 from sparkdl.train import Training
 from sparkdl.train.step.mixup import Mixture, mixture

@@ -12,7 +12,8 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
-from sparkdl.nn import Array, Ctx, Exchange, Model
+from sparkdl._typing import Array
+from sparkdl.nn import Ctx, Exchange, Model
 from sparkdl.train.step import threads as threads_module
 from sparkdl.train.step.threads import Threads, cores
 

@@ -8,10 +8,11 @@ import uuid
 from collections.abc import Iterator
 from contextlib import suppress
 from types import TracebackType
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple
 
 from py4j.protocol import Py4JError
 from pyspark import SparkContext
+from typing_extensions import Self
 
 __all__ = ["Jobs", "RunningTask", "add_tag"]
 

@@ -32,6 +32,7 @@ from sparkdl.data.spark.columns import repartition_by_id
 from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS
 from sparkdl.data.spark.handles import HandleFrame, handles_in
 from sparkdl.data.spark.materialize import SparkShards
+from sparkdl.errors import InvalidValueError
 
 __all__ = ["ConnectBackend", "bytes_of"]
 
@@ -153,7 +154,7 @@ def bytes_of(size: str) -> int:
     """The bytes of a size as Spark's settings have it, such as "1g" or "512 MB"."""
     match = re.fullmatch(rf"\s*(\d+)\s*([{UNITS}]?)b?\s*", size.lower())
     if match is None:
-        raise ValueError(f"{size!r} is no size such as 512m or 1g.")
+        raise InvalidValueError(f"{size!r} is no size such as 512m or 1g.")
     return int(match[1]) << 10 * UNITS.index(match[2] or "b")
 
 

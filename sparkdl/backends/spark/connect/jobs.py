@@ -10,10 +10,11 @@ import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from types import TracebackType
-from typing import Any, Self
+from typing import Any
 
 import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
+from typing_extensions import Self
 
 from sparkdl.backends.base import Member
 from sparkdl.backends.spark.barrier_task import PeerJob, run_member
