@@ -1,42 +1,72 @@
-"""The versions of Python and Spark that this package runs on. This file alone must be readable by older ones."""
+"""Supported Python and Spark versions, and shims for the differences between them.
+
+This is the only module that branches on a version. It must stay importable on unsupported interpreters, so that `check`
+can report them, and it imports PySpark and PyArrow only inside functions.
+"""
 
 from __future__ import annotations
 
+import enum
 import os
 import re
 import sys
+from datetime import datetime
 from importlib.util import find_spec
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-__all__ = ["check"]
+from sparkdl.errors import MissingDependencyError
 
-PYTHON = (3, 11)
-SPARK, NOT_YET = (4, 0), (5, 0)
+if TYPE_CHECKING:
+    import pyarrow as pa
+    import tomllib
+    from pyspark.sql import Column, DataFrame, SparkSession
+    from pyspark.sql.types import DataType, StructType
+
+__all__ = [
+    "StrEnum",
+    "add_note",
+    "check",
+    "create_dataframe",
+    "from_arrow_schema",
+    "from_arrow_type",
+    "is_variant",
+    "parse_datetime",
+    "spark_version",
+    "to_arrow",
+    "to_arrow_schema",
+    "tomllib",
+    "try_cast",
+]
+
+PYTHON = (3, 10)
+SPARK = (3, 5)
+FIRST_UNSUPPORTED_SPARK = (5, 0)
 
 
 def check() -> None:
-    """Raises an ImportError that says what is needed, where Python or Spark is another than this package runs on.
+    """Check that the Python and PySpark versions are supported. PySpark is optional and is not imported.
 
-    Spark may be absent, and is not imported.
+    Raises:
+        MissingDependencyError: If either version is unsupported. This is an ImportError.
     """
-    here = f"this is {sys.executable or 'an interpreter'} on {os.uname().nodename}"
+    interpreter = f"{sys.executable or 'the interpreter'} on {os.uname().nodename}"
     if sys.version_info[:2] < PYTHON:
-        raise ImportError(
-            f"sparkdl needs Python {_text(PYTHON)} or newer; {here}, version {_text(sys.version_info[:2])}. For "
-            "Spark's executors, name another interpreter in PYSPARK_PYTHON."
+        raise MissingDependencyError(
+            f"sparkdl requires Python {_format(PYTHON)} or newer, but {interpreter} is Python "
+            f"{_format(sys.version_info[:2])}. On Spark executors, set PYSPARK_PYTHON to a newer interpreter."
         )
-    spark = _spark_version()
-    if spark is not None and not SPARK <= spark < NOT_YET:
-        raise ImportError(
-            f"sparkdl needs PySpark {_text(SPARK)} or newer, below {_text(NOT_YET)}; {here}, which has PySpark "
-            f"{_text(spark)}."
+    spark = spark_version()
+    if spark is not None and not SPARK <= spark < FIRST_UNSUPPORTED_SPARK:
+        raise MissingDependencyError(
+            f"sparkdl requires PySpark >={_format(SPARK)},<{_format(FIRST_UNSUPPORTED_SPARK)}, but {interpreter} has "
+            f"PySpark {_format(spark)}. Install a supported version."
         )
 
 
-def _spark_version() -> tuple[int, ...] | None:
-    """The version of PySpark, read from its file; None where there is none, or where it says nothing."""
+def spark_version() -> tuple[int, int] | None:
+    """Return PySpark's (major, minor) version without importing it, or None if it cannot be determined."""
     spec = find_spec("pyspark")
-    read: Any = getattr(None if spec is None else spec.loader, "get_data", None)  # from an archive, too
+    read: Any = getattr(None if spec is None else spec.loader, "get_data", None)  # also works inside pyspark.zip
     if spec is None or spec.origin is None or read is None:
         return None
     try:
@@ -47,5 +77,139 @@ def _spark_version() -> tuple[int, ...] | None:
     return None if match is None else (int(match[1]), int(match[2]))
 
 
-def _text(version: tuple[int, ...]) -> str:
+def _format(version: tuple[int, ...]) -> str:
     return ".".join(map(str, version))
+
+
+# Python 3.10
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> Any:
+        """Import `tomllib` (`tomli` on Python 3.10) on first use, because executors do not need it."""
+        if name != "tomllib":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return __import__("tomllib" if sys.version_info >= (3, 11) else "tomli")
+
+
+class StrEnum(str, enum.Enum):
+    """An enum whose members are strings and print as their values, like `enum.StrEnum` in Python 3.11."""
+
+    def __str__(self) -> str:
+        return str(self.value)
+
+
+def add_note(error: BaseException, note: str) -> None:
+    """Append a note to `error.__notes__`. Python 3.10 keeps the note but omits it from tracebacks."""
+    error.__notes__ = [*getattr(error, "__notes__", ()), note]
+
+
+def parse_datetime(text: str) -> datetime:
+    """Parse an ISO 8601 timestamp, raising ValueError if it is invalid.
+
+    Unlike `datetime.fromisoformat` in Python 3.10, this accepts "Z", offsets such as "+01" and "+0100", dates and times
+    without separators, and any number of fractional digits.
+    """
+    time = r"(\d\d)(?::?(\d\d)(?::?(\d\d)(?:[.,](\d+))?)?)?(?:(Z)|([+-]\d\d)(?::?(\d\d))?)?"
+    match = re.fullmatch(rf"(\d{{4}})(-?)(\d\d)\2(\d\d)(?:[T ]{time})?", text)
+    if match is not None:
+        year, _, month, day, hour, minute, second, fraction, utc, zone_hours, zone_minutes = match.groups("")
+        zone = f"{zone_hours or '+00'}:{zone_minutes:0>2}" if utc or zone_hours else ""
+        text = f"{year}-{month}-{day}T{hour:0>2}:{minute:0>2}:{second:0>2}.{fraction[:6]:0<6}{zone}"
+    return datetime.fromisoformat(text)
+
+
+# Spark 3.5, and changes within 4.x
+
+
+def _is_spark_3() -> bool:
+    import pyspark
+
+    return pyspark.__version__.startswith("3.")
+
+
+def to_arrow(df: DataFrame) -> pa.Table:
+    """Collect a DataFrame as an Arrow table with timestamps in UTC, like `DataFrame.toArrow` in Spark 4."""
+    if not _is_spark_3():
+        return df.toArrow()
+    import pyarrow as pa
+
+    frame: Any = df
+    schema, batches = to_arrow_schema(df.schema), frame._collect_as_arrow()
+    return pa.Table.from_batches(batches).cast(schema) if batches else schema.empty_table()
+
+
+def create_dataframe(spark: SparkSession, table: pa.Table, schema: StructType | None = None) -> DataFrame:
+    """Create a DataFrame from an Arrow table. By default, timestamps without a zone become TIMESTAMP_NTZ."""
+    schema = from_arrow_schema(table.schema) if schema is None else schema
+    table = table.rename_columns(schema.names).cast(to_arrow_schema(schema))
+    if not _is_spark_3():
+        return spark.createDataFrame(table, schema)
+    from pyspark.sql import DataFrame
+    from pyspark.sql.pandas.serializers import ArrowStreamSerializer
+
+    if not table.num_rows:
+        return spark.createDataFrame([], schema)
+    # Spark 3.5 only takes pandas, which confuses null with NaN and rounds large integers. Use the Arrow path beneath.
+    session: Any = spark
+    jvm, batches = session._jvm, table.to_batches(max_chunksize=10_000)
+    stream = session._sc._serialize_to_jvm(
+        batches, ArrowStreamSerializer(), jvm.PythonSQLUtils.readArrowStreamFromFile, jvm.ArrowIteratorServer
+    )
+    return DataFrame(jvm.PythonSQLUtils.toDataFrame(stream, schema.json(), session._jsparkSession), spark)
+
+
+def try_cast(column: Column, data_type: DataType | str) -> Column:
+    """Cast a column, with null for values that cannot be converted, like `Column.try_cast` in Spark 4."""
+    if not _is_spark_3():
+        return column.try_cast(data_type)
+    from pyspark import SparkContext
+    from pyspark.sql import Column, functions
+
+    # Spark 3.5 has try_cast only in SQL: parse one, then replace its argument.
+    jvm: Any = SparkContext._jvm
+    source: Any = column
+    name = data_type if isinstance(data_type, str) else data_type.simpleString()
+    template: Any = functions.expr(f"try_cast(NULL AS {name})")
+    cast = template._jc.expr().withNewChildren(jvm.PythonUtils.toSeq([source._jc.expr()]))
+    return Column(jvm.org.apache.spark.sql.Column(cast))
+
+
+def to_arrow_schema(schema: StructType) -> pa.Schema:
+    """Convert a Spark schema to Arrow, with timestamps in UTC."""
+    from inspect import signature
+
+    from pyspark.sql.pandas.types import to_arrow_schema as convert
+
+    return convert(schema, timezone="UTC") if "timezone" in signature(convert).parameters else convert(schema)
+
+
+def from_arrow_schema(schema: pa.Schema) -> StructType:
+    """Convert an Arrow schema to Spark. See `from_arrow_type`."""
+    from pyspark.sql.types import StructField, StructType
+
+    return StructType([StructField(field.name, from_arrow_type(field.type), field.nullable) for field in schema])
+
+
+def from_arrow_type(arrow_type: pa.DataType) -> DataType:
+    """Convert an Arrow type to Spark. Timestamps without a zone become TIMESTAMP_NTZ in every Spark version."""
+    import pyarrow as pa
+    from pyspark.sql import types as T
+    from pyspark.sql.pandas.types import from_arrow_type as convert
+
+    # Spark 3.5 rejects large lists and fixed-size types, at any depth.
+    if isinstance(arrow_type, pa.MapType):
+        key, item = arrow_type.key_field, arrow_type.item_field
+        return T.MapType(from_arrow_type(key.type), from_arrow_type(item.type), item.nullable)
+    if isinstance(arrow_type, (pa.ListType, pa.LargeListType, pa.FixedSizeListType)):
+        return T.ArrayType(from_arrow_type(arrow_type.value_type), arrow_type.value_field.nullable)
+    if pa.types.is_struct(arrow_type):
+        return from_arrow_schema(pa.schema(list(arrow_type)))
+    if pa.types.is_fixed_size_binary(arrow_type):
+        return T.BinaryType()
+    return convert(arrow_type, prefer_timestamp_ntz=True)
+
+
+def is_variant(data_type: DataType) -> bool:
+    """Return whether a Spark type is VARIANT, which does not exist in Spark 3.5."""
+    return data_type.typeName() == "variant"
