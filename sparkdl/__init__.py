@@ -1,19 +1,19 @@
-"""sparkdl trains deep neural networks on Apache Spark clusters, where the data already lies.
+"""Train deep neural networks on Apache Spark.
 
-model = sparkdl.fit(df, net, sparkdl.DataSpec(features=("pixels",), label="label"))
-model.transform(df), model.evaluate(df), model.save(path), sparkdl.load(path)
+`fit` trains a network on a DataFrame, files or arrays and returns a `TrainedModel`. `load` reads a saved model.
+Subpackages such as `sparkdl.nn`, `sparkdl.optim` and `sparkdl.train` are imported on first access.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from sparkdl import versions
+from sparkdl import _compat, versions
 from sparkdl.lazy import on_first_use
 
-versions.check()  # before anything that older ones would stumble over
+versions.check()  # fail with a clear message before an unsupported Python or Spark causes an obscure one
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 if TYPE_CHECKING:
     from sparkdl.api import CheckpointPlan, TrainedModel, fit, load
@@ -36,7 +36,7 @@ __all__ = [
     "plan",
 ]
 
-# A worker that needs kernels only must not pay for pyspark's SQL and for Spark's edge.
+# Imported lazily, so that workers that only run kernels do not import pyspark.sql.
 _HOMES = {
     "BestModel": "sparkdl.train",
     "Callback": "sparkdl.train",
@@ -51,7 +51,8 @@ _HOMES = {
     "plan": "sparkdl.planner",
 }
 __getattr__ = on_first_use(__name__, _HOMES)
+_compat.install_aliases()
 
 
 def __dir__() -> list[str]:
-    return __all__
+    return [*_HOMES, "__version__"]

@@ -1,8 +1,8 @@
-"""Names of a package that are imported on first use: a worker that needs one of its modules does not pay for all."""
+"""Lazy package attributes, so that a worker imports only the modules it uses."""
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -10,11 +10,18 @@ __all__ = ["on_first_use"]
 
 
 def on_first_use(package: str, homes: Mapping[str, str]) -> Callable[[str], Any]:
-    """The `__getattr__` of a package whose public names lie in other modules. homes: name -> module."""
+    """Build a package `__getattr__` that imports public names and submodules when they are first accessed.
 
-    def find(name: str) -> Any:
+    Args:
+        package: Name of the package.
+        homes: Maps each public name to the module that defines it.
+    """
+
+    def get_attribute(name: str) -> Any:
         if name in homes:
             return getattr(importlib.import_module(homes[name]), name)
+        if name.isidentifier() and not name.startswith("_") and importlib.util.find_spec(f"{package}.{name}"):
+            return importlib.import_module(f"{package}.{name}")
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
 
-    return find
+    return get_attribute

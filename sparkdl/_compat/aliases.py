@@ -1,11 +1,9 @@
-"""Aliases that keep the names and module paths of earlier releases working."""
+"""The table of deprecated module paths, names, arguments and configuration keys.
 
-from __future__ import annotations
+Adding a row is enough to create an alias. Rows may refer to a module by any path that it has had.
+"""
 
-import importlib.util
-from collections.abc import Callable
-from typing import Any
-
+# Old module path -> new module path. A module that became a package maps to one of its own submodules.
 MOVED_MODULES = {
     "sparkdl.api.arguments": "sparkdl.api.training.fit",
     "sparkdl.api.arrow_function": "sparkdl.api.inference.arrow_function",
@@ -198,13 +196,14 @@ MOVED_MODULES = {
     "sparkdl.train.working_set": "sparkdl.train.sparse.working_set",
 }
 
+# "module:old" -> "new" in the same module, or "other.module:new". Each package that exported the name has a row.
+RENAMED_NAMES: dict[str, str] = {}
 
-def forward_attributes(package: str) -> Callable[[str], Any]:
-    """Build the `__getattr__` of a package that replaced a module of the same name."""
+# "defining.module:Class.old" -> "new", for methods, properties and fields.
+RENAMED_MEMBERS: dict[str, str] = {}
 
-    def find(name: str) -> Any:
-        if not name.startswith("_") and importlib.util.find_spec(f"{package}.{name}") is None:
-            return getattr(importlib.import_module(MOVED_MODULES[package]), name)
-        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+# "defining.module:function", ":Class" or ":Class.method" -> {old keyword: new keyword}.
+RENAMED_ARGUMENTS: dict[str, dict[str, str]] = {}
 
-    return find
+# Old dotted configuration key -> its new name within the same section.
+RENAMED_KEYS: dict[str, str] = {}

@@ -1,0 +1,93 @@
+"""Deprecation warnings, and wrappers that accept the old names of arguments and class members."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import inspect
+import sys
+import warnings
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from sparkdl.errors import InvalidTypeError
+
+
+def warn_deprecated(old: str, new: str) -> None:
+    """Warn that `old` is deprecated in favor of `new`, pointing at the first caller outside sparkdl."""
+    frame, level = sys._getframe(), 1
+    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in ("sparkdl", "importlib", "abc"):
+        level += "importlib._bootstrap" not in frame.f_code.co_filename  # warnings.warn skips these frames itself
+        frame = frame.f_back
+    warnings.warn(f"{old} is deprecated; use {new} instead.", DeprecationWarning, stacklevel=level)
+
+
+def alias_arguments(owner: Any, name: str, renames: Mapping[str, str]) -> None:
+    """Make the function, method or class `owner.name` accept old keyword arguments, in place."""
+    label, target = name, inspect.getattr_static(owner, name)
+    # dataclasses.replace(obj, old=...) also passes the field's current value under its new name.
+    allow_both = dataclasses.is_dataclass(target)
+    if inspect.isclass(target):
+        owner, name, target = target, "__init__", target.__init__
+    function = getattr(target, "__func__", target)
+
+    @functools.wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        for old in renames.keys() & kwargs.keys():
+            new = renames[old]
+            if new in kwargs and not allow_both:
+                raise InvalidTypeError(f"{label}() got both {new} and its old name {old}. Pass only {new}.")
+            warn_deprecated(f"{label}({old}=...)", f"{new}=...")
+            kwargs[new] = kwargs.pop(old)
+        return function(*args, **kwargs)
+
+    signature = inspect.signature(function)
+    parameters = list(signature.parameters.values())
+    if parameters[-1].kind is not inspect.Parameter.VAR_KEYWORD:
+        parameters.append(inspect.Parameter("deprecated", inspect.Parameter.VAR_KEYWORD))
+    vars(wrapper).update(__signature__=signature.replace(parameters=parameters), renamed_arguments=renames)
+    setattr(owner, name, wrapper if function is target else type(target)(wrapper))
+
+
+def alias_member(cls: type, old: str, new: str) -> None:
+    """Add `old` to a class as a deprecated name of its method, property or field `new`."""
+    warn = functools.partial(warn_deprecated, f"{cls.__name__}.{old}", f"{cls.__name__}.{new}")
+    target = inspect.getattr_static(cls, new, None)
+
+    def get(self: Any) -> Any:
+        warn()
+        if inspect.getattr_static(self, old) is not vars(cls)[old] and hasattr(target, "__get__"):
+            # Reached through super() from an override of the old name: dispatching on self would recurse.
+            return target.__get__(*((None, self) if inspect.isclass(self) else (self, type(self))))  # type: ignore[union-attr]
+        return getattr(self, new)
+
+    def assign(self: Any, value: Any) -> None:
+        warn()
+        setattr(self, new, value)
+
+    def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return get(self)(*args, **kwargs)
+
+    call.__name__ = old
+    call.__doc__ = get.__doc__ = f"Deprecated alias of `{new}`."
+    if isinstance(target, staticmethod):
+        setattr(cls, old, staticmethod(functools.update_wrapper(lambda *a, **k: call(cls, *a, **k), target.__func__)))
+    elif isinstance(target, classmethod) or inspect.isfunction(target):
+        vars(call)["__wrapped__"] = getattr(target, "__func__", target)  # gives the alias the same signature
+        setattr(cls, old, classmethod(call) if isinstance(target, classmethod) else call)
+    else:
+        setattr(cls, old, property(get, assign))
+    _forward_overrides(cls, old, new, warn)
+
+
+def _forward_overrides(cls: Any, old: str, new: str, warn: Callable[[], None]) -> None:
+    """Make subclasses that override the member `old` override `new` too, because sparkdl calls only `new`."""
+    previous = vars(cls).get("__init_subclass__")
+
+    def init_subclass(subclass: Any, /, **kwargs: Any) -> None:
+        (previous.__get__(None, subclass) if previous else super(cls, subclass).__init_subclass__)(**kwargs)
+        if old in vars(subclass) and new not in vars(subclass):
+            warn()
+            setattr(subclass, new, vars(subclass)[old])
+
+    cls.__init_subclass__ = classmethod(init_subclass)

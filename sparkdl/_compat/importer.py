@@ -1,0 +1,158 @@
+"""Import hook that applies the alias table.
+
+The hook resolves old module paths, and adds a module's aliases right after the module has been executed. This keeps
+deprecated names out of the modules themselves and imports nothing before it is needed.
+"""
+
+from __future__ import annotations
+
+import dis
+import functools
+import importlib.util
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from importlib.machinery import ModuleSpec
+from types import FrameType, ModuleType
+from typing import Any, TypeVar
+
+from sparkdl._compat.aliases import MOVED_MODULES, RENAMED_ARGUMENTS, RENAMED_MEMBERS, RENAMED_NAMES
+from sparkdl._compat.deprecation import alias_arguments, alias_member, warn_deprecated
+
+T = TypeVar("T")
+
+
+def resolve_module(path: str) -> str:
+    """Return the current path of a module. A module that became a package keeps its path."""
+    while path in MOVED_MODULES and not MOVED_MODULES[path].startswith(f"{path}."):
+        path = MOVED_MODULES[path]
+    return path
+
+
+def _group_by_module(rows: Mapping[str, T]) -> dict[str, dict[str, T]]:
+    groups: dict[str, dict[str, T]] = {}
+    for key, value in rows.items():
+        module, _, name = key.partition(":")
+        groups.setdefault(resolve_module(module), {})[name] = value
+    return groups
+
+
+_NAMES = _group_by_module(RENAMED_NAMES)
+_MEMBERS = _group_by_module(RENAMED_MEMBERS)
+_ARGUMENTS = _group_by_module(RENAMED_ARGUMENTS)
+_MODULES_WITH_ALIASES = {*_NAMES, *_MEMBERS, *_ARGUMENTS, *(path.rpartition(".")[0] for path in MOVED_MODULES)}
+
+
+def install_aliases() -> None:
+    """Install the import hook, and add aliases to the modules that are already imported."""
+    if not any(isinstance(finder, _AliasFinder) for finder in sys.meta_path):
+        sys.meta_path.insert(0, _AliasFinder())
+        for path in _MODULES_WITH_ALIASES & sys.modules.keys():
+            _add_aliases(sys.modules[path])
+
+
+def list_public_names(module: ModuleType) -> list[str]:
+    """Return a module's `__all__` without deprecated aliases."""
+    return [name for name in getattr(module, "__all__", ()) if name not in _NAMES.get(module.__name__, ())]
+
+
+def forward_attributes(package: str) -> Callable[[str], Any]:
+    """Build the `__getattr__` of a package that replaced a module of the same name."""
+
+    def get_attribute(name: str) -> Any:
+        if name == "__all__" or (name[:1] != "_" and importlib.util.find_spec(f"{package}.{name}") is None):
+            return getattr(importlib.import_module(resolve_module(MOVED_MODULES[package])), name)
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+
+    return get_attribute
+
+
+class _AliasFinder:
+    """Meta path finder for moved modules and for modules that have aliases."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name not in _MODULES_WITH_ALIASES and name not in MOVED_MODULES:
+            return None
+        # Only finders behind this one are asked: other import hooks may delegate in the same way.
+        for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
+            if hasattr(finder, "find_spec") and (spec := finder.find_spec(name, path, target)) and spec.loader:
+                spec.loader = _AliasingLoader(spec)  # type: ignore[assignment]
+                return spec
+        return ModuleSpec(name, _MovedModuleLoader()) if name in MOVED_MODULES else None  # type: ignore[arg-type]
+
+
+class _AliasingLoader:
+    """Loader that runs a module's regular loader and then adds the module's aliases."""
+
+    def __init__(self, spec: ModuleSpec) -> None:
+        self._spec = spec
+        self._loader: Any = spec.loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        module.__loader__ = self._spec.loader = self._loader
+        self._loader.exec_module(module)
+        _add_aliases(module)
+
+
+class _MovedModuleLoader:
+    """Loader that registers a module under its old path, so that both paths give the same object."""
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        old, new = module.__name__, resolve_module(module.__name__)
+        warn_deprecated(f"The module {old}", new)
+        sys.modules[old] = importlib.import_module(new)
+        parent, _, name = old.rpartition(".")
+        if name in vars(sys.modules[parent]):
+            _skip_next_assignment(sys.modules[parent], name)
+
+
+def _skip_next_assignment(package: ModuleType, protected: str) -> None:
+    """Stop the import system from replacing a function, such as `data.augment`, with the module of the same name."""
+
+    class Guard(ModuleType):
+        def __setattr__(self, name: str, value: Any) -> None:
+            if name == protected:
+                name, value = "__class__", ModuleType
+            super().__setattr__(name, value)
+
+    package.__class__ = Guard
+
+
+def _add_aliases(module: ModuleType) -> None:
+    for path, renames in _ARGUMENTS.get(module.__name__, {}).items():
+        *owners, name = path.split(".")
+        alias_arguments(functools.reduce(getattr, owners, module), name, renames)
+    for path, new in _MEMBERS.get(module.__name__, {}).items():
+        owner, old = path.split(".")
+        alias_member(getattr(module, owner), old, new)
+    namespace = vars(module)
+    namespace["__getattr__"] = functools.partial(_get_alias, module.__name__, namespace.get("__getattr__"))
+    if "__path__" in namespace and "__all__" in namespace:  # `from package import *` keeps providing the old names
+        namespace["__all__"] = [*list_public_names(module), *_NAMES.get(module.__name__, ())]
+
+
+def _get_alias(module: str, fallback: Callable[[str], Any] | None, name: str) -> Any:
+    """Look up a missing module attribute among the aliases, then in the module's own `__getattr__`."""
+    path = f"{module}.{name}"
+    if target := _NAMES.get(module, {}).get(name):
+        home, _, new = target.rpartition(":")
+        home = resolve_module(home or module)
+        if not _is_implicit_lookup(sys._getframe(1)):
+            warn_deprecated(path, f"{home}.{new}")
+        return functools.reduce(getattr, new.split("."), importlib.import_module(home))
+    if resolve_module(path) != path:
+        return importlib.import_module(path)
+    if fallback is None:
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+    return fallback(name)
+
+
+def _is_implicit_lookup(frame: FrameType) -> bool:
+    """Return whether a lookup comes from the import system or a star import, where the user did not write the name."""
+    instruction = dis.opname[frame.f_code.co_code[frame.f_lasti]]
+    return "importlib._bootstrap" in frame.f_code.co_filename or instruction in ("IMPORT_STAR", "CALL_INTRINSIC_1")
