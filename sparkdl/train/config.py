@@ -51,6 +51,7 @@ class Training:
     on_nonfinite: Literal["error", "skip"] = "error"
     profile: bool = False
     dashboard: bool | int | str = True
+    embedding_updates: Literal["auto", "sparse", "dense"] = field(default="auto", kw_only=True)
 
     def __post_init__(self) -> None:
         check_fields(self)
@@ -103,7 +104,11 @@ class Task:
     def tables(self) -> LargeTables | None:
         """Tables of which an update needs few rows, and leaves the others alone; None: all parameters are alike."""
         t = self.training
-        if t.virtual_workers is not None or not isinstance(self.optimizer, ElementwiseRule):
+        if (
+            t.embedding_updates == "dense"
+            or t.virtual_workers is not None
+            or not isinstance(self.optimizer, ElementwiseRule)
+        ):
             return None
         return LargeTables.of(self.model, t.batch_size * t.accumulate)
 
