@@ -1,46 +1,44 @@
-"""Hyper-parameters that carry their own limits: `momentum: float = field(default=0.0, metadata=FRACTION)`."""
+"""Validation of dataclass fields from their metadata and annotations.
+
+Declare a range as `momentum: float = field(default=0.0, metadata=FRACTION)` and a set of choices as `mode:
+Literal["min", "max"]`, then call `check_fields(self)` in `__post_init__`.
+"""
 
 from __future__ import annotations
 
+import functools
 import math
-from collections.abc import Mapping
+import sys
+import types
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, fields
 from numbers import Integral, Real
-from typing import Any
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 from sparkdl.errors import InvalidValueError
 
-__all__ = [
-    "COUNT",
-    "FRACTION",
-    "NATURAL",
-    "NON_NEGATIVE",
-    "OPEN_UNIT",
-    "PATH",
-    "POSITIVE",
-    "UNIT",
-    "DefaultFloat",
-    "DefaultInt",
-    "Interval",
-    "check_fields",
-    "listening_at",
-]
-
 LOOPBACK, MOST_PORT = "127.0.0.1", 65535
-PATH = "path"  # mark of a string that names a file or folder: `Annotated[str, PATH]`
+PATH = "path"  # marks a string as a file or directory path: `Annotated[str, PATH]`
 
 
 class DefaultInt(int):
-    """A field's default that a network by name may replace: an integer, known by its type from one that was given."""
+    """An integer default that a model preset may override. Its type distinguishes it from a user's value."""
 
 
 class DefaultFloat(float):
-    """The same as a float."""
+    """A float default that a model preset may override. Its type distinguishes it from a user's value."""
 
 
 @dataclass(frozen=True)
 class Interval:
-    """The numbers, or with `integer` the integers, between low and high; `ends` says which ends belong to it."""
+    """A range of allowed numbers.
+
+    Args:
+        low: Lower bound.
+        high: Upper bound.
+        ends: Whether each bound is included, in interval notation: "[]", "[)", "(]" or "()".
+        integer: Whether only integers are allowed.
+    """
 
     low: float
     high: float
@@ -50,7 +48,7 @@ class Interval:
     def __contains__(self, value: object) -> bool:
         if isinstance(value, bool) or not isinstance(value, Integral if self.integer else Real):
             return False
-        x = float(value)
+        x = int(value) if isinstance(value, Integral) else float(value)  # float() overflows for huge integers
         above = x >= self.low if self.ends[0] == "[" else x > self.low
         below = x <= self.high if self.ends[1] == "]" else x < self.high
         return above and below
@@ -69,13 +67,58 @@ NATURAL: Mapping[str, Any] = {"within": Interval(0, math.inf, "[)", integer=True
 COUNT: Mapping[str, Any] = {"within": Interval(1, math.inf, "[)", integer=True)}
 
 
-def check_fields(obj: Any) -> None:
-    """Hold each field of a dataclass against the interval in its metadata; None passes where it is the default,
-    and so does the `word` that the metadata may have, such as "auto".
+def check_positive(owner: str, name: str, value: object) -> None:
+    """Raise InvalidValueError unless the argument `name` of the class `owner` is an integer of at least 1."""
+    if not isinstance(value, Integral) or value < 1:
+        raise InvalidValueError(f"{owner}({name}={value!r}): {name} must be an integer of at least 1.")
 
-    Accepted values become plain Python numbers, in place: a NumPy scalar would promote float32 arrays to float64.
-    Raises ValueError naming class, field, value and interval.
+
+def check_choice(owner: str, name: str, value: object, allowed: Collection[object]) -> None:
+    """Raise InvalidValueError unless the argument `name` of the class `owner` is one of the allowed values."""
+    if value not in tuple(allowed):
+        raise InvalidValueError(f"{owner}({name}={value!r}): {name} must be one of {', '.join(map(repr, allowed))}.")
+
+
+def _list_literals(annotation: Any) -> tuple[object, ...]:
+    """Return all values of a Literal, or of a union of Literals and None. Other annotations give ()."""
+    if get_origin(annotation) is Literal:
+        return get_args(annotation)
+    if get_origin(annotation) in (Union, types.UnionType):
+        members = [(None,) if arg is type(None) else _list_literals(arg) for arg in get_args(annotation)]
+        return sum(members, ()) if all(members) else ()
+    return ()
+
+
+@functools.cache
+def _find_choices(cls: type) -> dict[str, tuple[object, ...]]:
+    """Map each Literal-typed field of a dataclass to its allowed values."""
+    choices = {}
+    for f in fields(cls):
+        # Resolved one by one, because another field's type may be imported only under TYPE_CHECKING.
+        owner = next(c for c in reversed(cls.__mro__) if getattr(c, "__dataclass_fields__", {}).get(f.name) is f)
+        namespace = getattr(sys.modules.get(owner.__module__), "__dict__", {})
+        try:
+            hints = get_type_hints(types.SimpleNamespace(__annotations__={f.name: f.type}), namespace)
+        except NameError:
+            continue
+        if allowed := _list_literals(hints[f.name]):
+            choices[f.name] = allowed
+    return choices
+
+
+def check_fields(obj: Any) -> None:
+    """Validate a dataclass against the intervals in its field metadata and its Literal annotations.
+
+    A field with an interval also accepts None if that is its default, and the keyword in `metadata["word"]`, such as
+    "auto". Numbers are converted to Python numbers in place, since a NumPy scalar would promote float32 arrays to
+    float64.
+
+    Raises:
+        InvalidValueError: If a value is out of range or not one of the choices.
     """
+    cls: type = type(obj)
+    for name, allowed in _find_choices(cls).items():
+        check_choice(cls.__name__, name, getattr(obj, name), allowed)
     for f in fields(obj):
         within, value = f.metadata.get("within"), getattr(obj, f.name)
         if within is None or (value is None and f.default is None):

@@ -1,4 +1,4 @@
-"""Meta-tests: what is public has a row in the catalogue, a kind in the codec, and a name in its package."""
+"""Check that every public class has a catalogue row, a codec entry and a package export."""
 
 from __future__ import annotations
 
@@ -19,14 +19,16 @@ from tests import catalogue
 from tests.catalogue import GOLDEN, golden_layers
 
 
-def modules_of(package: Any) -> list[Any]:
-    found = pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
-    return [importlib.import_module(info.name) for info in found]
+def import_submodules(package: Any) -> list[Any]:
+    infos = pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
+    return [importlib.import_module(info.name) for info in infos]
 
 
 def public_classes(package: Any, base: type) -> set[type]:
-    """Concrete subclasses of base that some module of the package exports."""
-    exported = (getattr(module, name) for module in modules_of(package) for name in module.__all__)
+    """Return the concrete, non-private subclasses of `base` in all modules of a package."""
+    exported = (
+        value for module in import_submodules(package) for name, value in vars(module).items() if name[0] != "_"
+    )
     return {c for c in exported if inspect.isclass(c) and issubclass(c, base) and not inspect.isabstract(c)}
 
 
@@ -88,8 +90,9 @@ def test_registries_are_complete(registry: dict[str, type], base: type) -> None:
 
 
 def test_initializers_are_registered() -> None:
-    exported = {c for n in nn.initializers.__all__ if inspect.isclass(c := getattr(nn.initializers, n))}
-    assert set(codec.INITIALIZERS.values()) == exported
+    exported = {c for n, c in vars(nn.initializers).items() if dataclasses.is_dataclass(c) and n[0] != "_"}
+    never_stored = {nn.initializers.EachPlace, nn.initializers.SideBySide}  # created inside Layer.specs
+    assert set(codec.INITIALIZERS.values()) == exported - never_stored
 
 
 def test_kinds_are_unambiguous() -> None:
@@ -98,9 +101,9 @@ def test_kinds_are_unambiguous() -> None:
 
 
 @pytest.mark.parametrize("package", [nn, zoo, ops, optim], ids=lambda p: p.__name__)
-def test_all_names_what_exists(package: Any) -> None:
-    for module in [package, *modules_of(package)]:
-        assert [name for name in module.__all__ if not hasattr(module, name)] == [], module.__name__
+def test_every_name_in_dunder_all_exists(package: Any) -> None:
+    for module in [package, *import_submodules(package)]:
+        assert [name for name in getattr(module, "__all__", ()) if not hasattr(module, name)] == [], module.__name__
 
 
 @pytest.mark.parametrize(
@@ -108,7 +111,7 @@ def test_all_names_what_exists(package: Any) -> None:
     [(nn, nn.Layer), (nn, nn.Loss), (optim, optim.Optimizer), (optim, optim.Schedule)],
     ids=["layers", "losses", "optimizers", "schedules"],
 )
-def test_packages_export_what_their_modules_do(package: Any, base: type) -> None:
+def test_packages_export_all_public_classes(package: Any, base: type) -> None:
     assert {cls.__name__ for cls in public_classes(package, base)} <= set(package.__all__)
     assert {cls.__name__ for cls in codec.INITIALIZERS.values()} <= set(nn.__all__)
 
@@ -116,7 +119,7 @@ def test_packages_export_what_their_modules_do(package: Any, base: type) -> None
 def test_golden_parameter_names_and_shapes() -> None:
     golden = json.loads((GOLDEN / "layers.json").read_text(encoding="utf-8"))
     current = golden_layers()
-    hint = "Saved models depend on these. If the change is meant, write the file anew: python -m tests.catalogue"
+    hint = "Saved models depend on these. If the change is intended, regenerate the file: python -m tests.catalogue"
     assert list(golden) == list(current), hint
     for case, shapes in golden.items():
         assert list(shapes.items()) == list(current[case].items()), f"{case}: {hint}"
