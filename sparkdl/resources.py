@@ -1,0 +1,73 @@
+"""Memory and CPUs available to this process, including the limits of containers (cgroup v1 and v2).
+
+The doctor sends this module to executors that may not have sparkdl installed, so it uses only the standard library.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import resource
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+__all__ = ["BASE_BYTES", "available_cpus", "available_memory"]
+
+BASE_BYTES = 200 << 20  # memory that a worker needs in addition to parameters, gradients and optimizer state
+
+PROC = "/proc"
+# Limit file, usage file, and the key of the reclaimable page cache in memory.stat: for cgroup v2, then v1.
+MEMORY_FILES = (
+    ("memory.max", "memory.current", "inactive_file"),
+    ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
+)
+CPU_FILES = (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us"))
+
+
+def available_memory() -> int:
+    """Return the number of bytes that this process can still allocate.
+
+    This is the minimum of the host's available memory, the headroom of every enclosing cgroup, and RLIMIT_AS.
+
+    Raises:
+        OSError: If /proc/meminfo cannot be read, for example on macOS.
+    """
+    lines = (line.split() for line in Path(PROC, "meminfo").read_text().splitlines())
+    limits = [1024 * int(words[1]) for words in lines if words[0] == "MemAvailable:"]
+    for group in _find_cgroups("memory"):
+        for limit, usage, cache in MEMORY_FILES:
+            with suppress(OSError, ValueError):  # the other cgroup version, or "max" for no limit
+                limits.append(int((group / limit).read_text()) - int((group / usage).read_text()))
+                statistics = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
+                limits[-1] += int(statistics.get(cache, 0))
+    address_space = resource.getrlimit(resource.RLIMIT_AS)[0]
+    return max(0, min(limits if address_space == resource.RLIM_INFINITY else [*limits, address_space]))
+
+
+def available_cpus() -> int:
+    """Return the number of CPUs allowed by the affinity mask and by every enclosing cgroup's quota, rounded up."""
+    cpus = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    for group in _find_cgroups("cpu"):
+        for names in CPU_FILES:
+            with suppress(OSError, ValueError):  # the other cgroup version, or "max" for no quota
+                quota, period = (int(word) for name in names for word in (group / name).read_text().split())
+                if quota > 0:
+                    cpus = min(cpus, math.ceil(quota / period))
+    return cpus
+
+
+def _find_cgroups(controller: str) -> Iterator[Path]:
+    """Yield the folders of this process's cgroup and of its visible ancestors, any of which may set a limit."""
+    try:
+        memberships = [line.split(":", 2) for line in Path(PROC, "self/cgroup").read_text().splitlines()]
+        mounts = [line.split() for line in Path(PROC, "self/mountinfo").read_text(errors="replace").splitlines()]
+    except OSError:
+        return
+    paths = {name: Path(path) for _, names, path in memberships for name in names.split(",")}  # v2 has the name ""
+    for _, _, _, root, mount_point, *_, file_system, _, options in mounts:
+        if file_system == "cgroup2" or (file_system == "cgroup" and controller in options.split(",")):
+            path = paths.get("" if file_system == "cgroup2" else controller, Path(root))
+            # A container mounts only its own subtree, which starts at `root`.
+            relative = path.relative_to(root) if path.is_relative_to(root) else Path()
+            yield from (mount_point / folder for folder in (relative, *relative.parents))
