@@ -44,6 +44,8 @@ class DataInfo:
     class_counts: tuple[int, ...] | None = None
     refused: str = ""
     csv: Mapping[str, Any] = field(default_factory=dict)
+    detected: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
+    vectors: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
 
     @property
     def train_rows(self) -> int:
@@ -105,6 +107,8 @@ class DataInfo:
             "class_counts": self.class_counts and list(self.class_counts),
             "refused": self.refused,
             "csv": dict(self.csv),
+            "detected": dict(self.detected),
+            "vectors": dict(self.vectors),
         }
 
     @classmethod
@@ -128,6 +132,8 @@ class DataInfo:
             tuple(data["class_counts"]) if data.get("class_counts") else None,
             data.get("refused", ""),
             dict(data.get("csv", {})),
+            detected=dict(data.get("detected", {})),
+            vectors=dict(data.get("vectors", {})),
         )
 
 
