@@ -1,10 +1,10 @@
-"""Modes of training: how local gradients become the next parameters."""
+"""Training strategies, which decide how the workers' gradients become the next parameters."""
 
 from sparkdl.strategies.allreduce.strategy import AllReduce
 from sparkdl.strategies.auto import Auto
 from sparkdl.strategies.averaging import ModelAveraging
 from sparkdl.strategies.base import Strategy
-from sparkdl.strategies.compatibility import check_virtual_workers, placement_for
+from sparkdl.strategies.compatibility import check_compatibility, check_virtual_workers, placement_for
 from sparkdl.strategies.gossip import Gossip
 from sparkdl.strategies.hogwild import Hogwild
 from sparkdl.strategies.model_parallel import ModelParallel
@@ -24,11 +24,12 @@ __all__ = [
     "PeerStrategy",
     "Strategy",
     "TreeAggregate",
+    "check_compatibility",
     "check_virtual_workers",
     "placement_for",
 ]
 
-# What text in a configuration may name.
+# Valid values of `strategy.name` in a configuration.
 STRATEGIES: dict[str, type[Strategy]] = {
     "auto": Auto,
     "tree_aggregate": TreeAggregate,

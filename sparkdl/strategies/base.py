@@ -1,4 +1,4 @@
-"""The contract of a strategy: how local gradients become the next parameters. Each mode is one class."""
+"""The interface of a training strategy."""
 
 from __future__ import annotations
 
@@ -13,22 +13,56 @@ __all__ = ["Strategy"]
 
 
 class Strategy(Protocol):
-    """A frozen description of a mode. The loop and the worker see to data, backward pass, metrics and checkpoints."""
+    """Immutable description of how workers combine their gradients into parameter updates.
+
+    Data loading, backpropagation, metrics and checkpoints are shared by all strategies and handled by `Loop`.
+    """
 
     def placement(self, workers: int) -> Placement:
-        """Returns which of so many workers reads which part of the rows.
+        """Assign data shards to ranks.
 
-        Errors: ConfigError where that leaves none to train.
+        Args:
+            workers: Total number of ranks.
+
+        Returns:
+            The shard that each rank reads, if any.
+
+        Raises:
+            ConfigError: If no rank would be left to train.
         """
 
     def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
-        """Returns the strategy that will train, and on how many workers (0: the backend's number).
+        """Resolve the strategy and the worker count for a cluster, before any data is read.
 
-        Called before the data are read. Errors: ConfigError where the slots do not allow what is asked for.
+        Args:
+            workers: Requested number of workers, or 0 for the default.
+            slots: The task slots that the backend offers.
+
+        Returns:
+            The strategy to train with and the number of workers, where 0 means the backend's default.
+
+        Raises:
+            ConfigError: If the cluster cannot run the requested workers.
         """
 
     def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
-        """Trains loop.task from where loop.run stands until the loop ends. The result is in loop.run."""
+        """Run the training loop to completion, updating `loop.run` in place.
+
+        Args:
+            loop: The training loop, possibly restored from a checkpoint.
+            shards: The materialized training data.
+            backend: The backend that runs the workers.
+
+        Raises:
+            TrainingError: If training fails and cannot be restarted.
+        """
 
     def simulated(self, workers: int) -> SimulatedMode:
-        """Returns this mode as the simulator has it, on so many workers."""
+        """Describe this strategy to the performance simulator.
+
+        Args:
+            workers: Number of simulated workers.
+
+        Returns:
+            The simulator's model of this strategy.
+        """

@@ -1,50 +1,283 @@
-"""Which modes go with `training.virtual_workers`, and which worker then has which rows."""
+"""The table of unsupported strategy and option pairs.
+
+Strategy constructors, `fit`, configuration files, the tests and the documentation all use `CONFLICTS`. Strategies are
+identified by class name, so that their own modules can import this one.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import logging
+from collections.abc import Callable, Iterator
 from dataclasses import replace
+from typing import Any, NamedTuple
 
 from sparkdl.comm.compress import Uncompressed
+from sparkdl.comm.gossip import OnePeerExponential
 from sparkdl.data import Placement
 from sparkdl.errors import ConfigError
-from sparkdl.strategies.allreduce.strategy import AllReduce
-from sparkdl.strategies.auto import Auto
+from sparkdl.nn import Layer, Sequential
+from sparkdl.optim import Optimizer
+from sparkdl.optim.rule import ElementwiseRule
 from sparkdl.strategies.base import Strategy
-from sparkdl.strategies.tree_aggregate import TreeAggregate
-from sparkdl.train import Training
+from sparkdl.train import Task, Training
 
-__all__ = ["check_virtual_workers", "placement_for"]
+log = logging.getLogger(__name__)
+
+
+class Setup(NamedTuple):
+    """The choices that compatibility depends on. `optimizer` and `net` are None while they are unknown."""
+
+    strategy: Any
+    training: Training
+    optimizer: Optimizer | None = None
+    net: object = None
+    distillation: bool = False
+
+
+class Option(NamedTuple):
+    """A user-visible option and the predicate that tests whether a setup enables it."""
+
+    label: str
+    is_enabled: Callable[[Setup], object]
+
+
+class Conflict(NamedTuple):
+    """Options that a strategy does not support.
+
+    Attributes:
+        strategy: Class name of the strategy, or None for every strategy.
+        option: The option that causes the restriction, or None if the strategy itself does.
+        excludes: The options that are rejected.
+        reason: Explanation for error messages and the documentation.
+    """
+
+    strategy: str | None
+    option: Option | None
+    excludes: tuple[Option, ...]
+    reason: str
+
+
+def _flag(name: str) -> Option:
+    return Option(name, lambda s: getattr(s.strategy, name))
+
+
+def _choice(name: str, value: str) -> Option:
+    return Option(f'{name}="{value}"', lambda s: getattr(s.strategy, name) == value)
+
+
+def _above_one(name: str) -> Option:
+    return Option(f"{name} > 1", lambda s: getattr(s.strategy, name) > 1)
+
+
+VIRTUAL = Option("virtual_workers", lambda s: s.training.virtual_workers)
+SPARSE = Option('embedding_updates="sparse"', lambda s: s.training.embedding_updates == "sparse")
+DENSE = Option('embedding_updates="dense"', lambda s: s.training.embedding_updates == "dense")
+CLIP_NORM = Option("gradient clipping by norm", lambda s: s.training.clip.norm is not None)
+SKIP = Option('on_nonfinite="skip"', lambda s: s.training.on_nonfinite == "skip")
+LAYERWISE = Option(
+    "a layer-wise optimizer (LARS, LAMB)", lambda s: s.optimizer and not isinstance(s.optimizer, ElementwiseRule)
+)
+DISTILLATION = Option("distillation", lambda s: s.distillation)
+NOT_SEQUENTIAL = Option(
+    "a network that is not a Sequential", lambda s: isinstance(s.net, Layer) and not isinstance(s.net, Sequential)
+)
+COMPRESSOR = Option("compressor", lambda s: s.strategy.compressor != Uncompressed())
+BUCKETS, SHARD_OPTIMIZER, SHARD_TABLES = _flag("bucket_mb"), _flag("shard_optimizer"), _flag("shard_tables")
+
+_PER_WORKER = "the result depends on the number of workers"
+_WHOLE_VECTOR = "the parameters are exchanged as one dense vector"
+_TENSOR_NORM = "the optimizer needs the norm of each whole tensor"
+
+CONFLICTS = (
+    Conflict(None, VIRTUAL, (SPARSE,), "virtual workers sum dense gradients"),
+    Conflict(None, LAYERWISE, (SPARSE,), _TENSOR_NORM),
+    Conflict(
+        "AllReduce",
+        VIRTUAL,
+        (BUCKETS, SHARD_OPTIMIZER, SHARD_TABLES, _flag("sync_batch_norm"), COMPRESSOR),
+        "virtual workers need one exact reduction in a fixed order",
+    ),
+    Conflict("AllReduce", SHARD_OPTIMIZER, (COMPRESSOR, SHARD_TABLES, SPARSE), "it reduce-scatters a dense gradient"),
+    Conflict("AllReduce", SHARD_TABLES, (COMPRESSOR, LAYERWISE, DENSE), "workers exchange and update single rows"),
+    Conflict("AllReduce", COMPRESSOR, (SPARSE,), _WHOLE_VECTOR),
+    Conflict("ModelAveraging", None, (VIRTUAL,), _PER_WORKER),
+    Conflict(
+        "ModelAveraging",
+        _choice("through", "driver"),
+        (_choice("optimizer_state", "keep"), _choice("statistics", "keep"), _flag("elastic"), COMPRESSOR),
+        "workers keep no state between rounds",
+    ),
+    Conflict(
+        "ModelAveraging",
+        SPARSE,
+        (_choice("through", "driver"), _flag("elastic"), _flag("start_step"), COMPRESSOR),
+        _WHOLE_VECTOR,
+    ),
+    Conflict("Gossip", None, (VIRTUAL,), _PER_WORKER),
+    Conflict("Gossip", None, (SPARSE,), _WHOLE_VECTOR),
+    Conflict(
+        "Gossip",
+        _flag("asynchronous"),
+        (
+            Option("topology", lambda s: s.strategy.topology != OnePeerExponential()),
+            _choice("order", "combine_then_adapt"),
+            _flag("push_sum"),
+            COMPRESSOR,
+        ),
+        "random pairs of workers average their full weights",
+    ),
+    Conflict(
+        "Gossip",
+        COMPRESSOR,
+        (_flag("push_sum"), Option("a time-varying topology (the default)", lambda s: not s.strategy.topology.static)),
+        "compression needs a fixed, balanced topology (exponential, ring, torus, star or full)",
+    ),
+    Conflict("Hogwild", None, (VIRTUAL,), _PER_WORKER),
+    Conflict("Hogwild", None, (SPARSE,), "each worker runs the optimizer on all parameters"),
+    Conflict("ParameterServer", None, (VIRTUAL,), _PER_WORKER),
+    Conflict("ParameterServer", SPARSE, (COMPRESSOR, _flag("replicate")), _WHOLE_VECTOR),
+    Conflict(
+        "ParameterServer",
+        _above_one("window"),
+        (_choice("update_on", "servers"),),
+        'local updates between pushes need update_on="workers"',
+    ),
+    Conflict(
+        "ParameterServer",
+        _flag("backup"),
+        (
+            Option('a consistency other than "bsp"', lambda s: not s.strategy.whole_clocks),
+            _choice("update_on", "workers"),
+        ),
+        "backup workers drop the slowest gradients of a synchronous update on the servers",
+    ),
+    Conflict("ModelParallel", None, (VIRTUAL,), _PER_WORKER),
+    Conflict("ModelParallel", None, (SPARSE,), "each stage runs the optimizer on all of its parameters"),
+    Conflict("ModelParallel", None, (DISTILLATION,), "the last stage does not have the teacher's inputs"),
+    Conflict("ModelParallel", None, (NOT_SEQUENTIAL,), "stages are cut between the layers of a Sequential"),
+    Conflict("ModelParallel", _above_one("tensor"), (LAYERWISE,), _TENSOR_NORM),
+    Conflict("ModelParallel", BUCKETS, (COMPRESSOR,), "compressed gradients are sent after the backward pass"),
+    Conflict("ModelParallel", _flag("cuts"), (_choice("pipeline", "auto"),), "the cuts fix the number of stages"),
+    Conflict(
+        "ModelParallel",
+        _above_one("chunks"),
+        (Option("pipeline=1", lambda s: s.strategy.pipeline == 1),),
+        "interleaving needs at least two stages",
+    ),
+    Conflict(
+        "ModelParallel",
+        _flag("asynchronous"),
+        (_choice("schedule", "gpipe"), _above_one("chunks")),
+        "an asynchronous pipeline always uses the non-interleaved 1F1B schedule",
+    ),
+    Conflict(
+        "ModelParallel",
+        Option("asynchronous", lambda s: s.strategy.asynchronous and s.strategy.pipeline != 1),
+        (CLIP_NORM, SKIP),
+        "each stage updates its weights without seeing the other stages' gradients",
+    ),
+)
+
+
+def find_conflicts(setup: Setup) -> Iterator[tuple[Conflict, Option]]:
+    """Yield each violated entry of `CONFLICTS` together with the excluded option that `setup` enables."""
+    names = {None, *(cls.__name__ for cls in type(setup.strategy).__mro__ if cls.__module__.startswith("sparkdl."))}
+    for conflict in CONFLICTS:
+        if conflict.strategy in names and (conflict.option is None or conflict.option.is_enabled(setup)):
+            yield from ((conflict, option) for option in conflict.excludes if option.is_enabled(setup))
+    if names.isdisjoint({"Auto", "TreeAggregate", *(c.strategy for c in CONFLICTS)} - {None}) and VIRTUAL.is_enabled(
+        setup
+    ):
+        yield Conflict(None, None, (VIRTUAL,), "a custom strategy does not reduce in a fixed order"), VIRTUAL
+
+
+def check_compatibility(
+    strategy: Strategy,
+    training: Training | None = None,
+    *,
+    optimizer: Optimizer | None = None,
+    net: object = None,
+    distillation: bool = False,
+) -> None:
+    """Check that a strategy supports the given options. No data is needed.
+
+    Args:
+        strategy: The training strategy, whose own options are checked too.
+        training: The training options. Defaults to `Training()`.
+        optimizer: The optimizer, if known.
+        net: The network. Ignored unless it is a `Layer`.
+        distillation: Whether the model is trained on a teacher's predictions.
+
+    Raises:
+        ConfigError: If the combination is not supported.
+    """
+    for conflict, option in find_conflicts(Setup(strategy, training or Training(), optimizer, net, distillation)):
+        name = type(strategy).__name__
+        if conflict.option is None:
+            raise ConfigError(
+                f"{name} does not support {option.label}, because {conflict.reason}. Change that option or use the "
+                '"allreduce" strategy.'
+            )
+        raise ConfigError(
+            f"{name} cannot combine {conflict.option.label} with {option.label}, because {conflict.reason}. Change one "
+            "of the two options."
+        )
+
+
+def check_fit(strategy: Strategy, task: Task) -> None:
+    """Run `check_compatibility` on a fully specified fit, whose network and optimizer may depend on the data."""
+    distillation = task.teacher is not None
+    check_compatibility(
+        strategy, task.training, optimizer=task.optimizer, net=task.model.net, distillation=distillation
+    )
+
+
+def warn_of_dense_updates(strategy: Strategy, task: Task) -> None:
+    """Warn if an option forces dense updates of embedding tables that plain allreduce would update sparsely."""
+    if task.training.embedding_updates != "auto":
+        return
+    sparse = replace(task.training, embedding_updates="sparse")
+    violated = next(find_conflicts(Setup(strategy, sparse)), None)
+    if violated is None or replace(task, training=replace(sparse, virtual_workers=None)).tables is None:
+        return
+    cause = violated[1] if violated[1] is not SPARSE else violated[0].option
+    log.warning(
+        "%s updates every row of the embedding tables, whereas the default strategy updates only the rows that a "
+        "minibatch uses. With momentum, Adam or weight decay, the two give different weights. Set the training option "
+        'embedding_updates="dense" to use dense updates with every strategy and silence this warning.',
+        type(strategy).__name__ + (f" with {cause.label}" if cause else ""),
+    )
 
 
 def check_virtual_workers(strategy: Strategy, training: Training) -> None:
-    """Raises ConfigError for virtual workers in a mode whose result depends on the number of workers."""
-    if training.virtual_workers is None:
-        return
-    if not isinstance(strategy, AllReduce | TreeAggregate | Auto):
-        raise ConfigError(
-            "training.virtual_workers gives the same result on any number of workers, which "
-            f'{type(strategy).__name__} cannot. Set strategy.name to "allreduce", "tree_aggregate" or "auto".'
-        )
-    if not isinstance(strategy, AllReduce):
-        return
-    chosen = {
-        "bucket_mb": bool(strategy.bucket_mb),
-        "shard_optimizer": strategy.shard_optimizer,
-        "shard_tables": strategy.shard_tables,
-        "sync_batch_norm": strategy.sync_batch_norm,
-        "compressor": strategy.compressor != Uncompressed(),
-    }
-    if refused := [f"strategy.{name}" for name, given in chosen.items() if given]:
-        raise ConfigError(f"training.virtual_workers does not go with {' and '.join(refused)}. Give up one.")
+    """Check that a strategy supports `virtual_workers` and the other training options.
+
+    Args:
+        strategy: The training strategy.
+        training: The training options.
+
+    Raises:
+        ConfigError: If the combination is not supported.
+    """
+    check_compatibility(strategy, training)
 
 
 def placement_for(strategy: Strategy, training: Training) -> Callable[[int], Placement]:
-    """Returns what tells, from a number of workers, which of them reads which rows.
+    """Build the function that assigns data shards to ranks.
 
-    Those of a virtual worker stay together, and no worker is without one. Errors: as `check_virtual_workers`.
+    The rows of a virtual worker stay in one shard, so there are never more shards than virtual workers.
+
+    Args:
+        strategy: The training strategy.
+        training: The training options.
+
+    Returns:
+        A function from the number of workers to their `Placement`.
+
+    Raises:
+        ConfigError: If the strategy does not support the training options.
     """
-    check_virtual_workers(strategy, training)
+    check_compatibility(strategy, training)
     count = training.virtual_workers
     if count is None:
         return strategy.placement

@@ -1,8 +1,7 @@
-"""Synchronous training through the driver: one Spark job an update.
+"""Synchronous training through the driver, with one Spark job per step.
 
-The driver broadcasts the weights, every worker computes the gradient sums over its rows of the minibatch, a tree of
-tasks adds them up, and the driver updates the weights. This is the simplest synchronous mode, and needs no connections
-but Spark's own. Its price is a Spark job for every update.
+The driver broadcasts the weights, each worker sums the gradients of its rows, a tree of tasks reduces the sums, and the
+driver applies the update. Executors need no connections besides Spark's own.
 """
 
 from __future__ import annotations
@@ -34,19 +33,21 @@ log = logging.getLogger(__name__)
 DRIVER_BYTES_PER_S = 120e6
 STAGE_S = 0.1
 
-WATCHED = 11  # updates whose times tell what a job costs
-RULES = 5.0  # times the workers' own time that an update takes where the fixed cost rules
-WORTH_S = 60.0  # what it must add up to before it is worth a warning
+TIMED_STEPS = 11  # steps timed to estimate the overhead of a job
+OVERHEAD_RATIO = 5.0  # ratio of step time to compute time above which the overhead dominates
+WARN_AFTER_S = 60.0  # total overhead that justifies a warning
 
 
 @dataclass(frozen=True)
 class TreeAggregate:
-    """Gradients are summed in a tree of `depth` levels, and the driver updates the weights. Depth 0 chooses.
+    """Sum gradients with a tree of Spark tasks and update the weights on the driver.
 
-    The result equals that of one worker on the same data to rounding, whatever the number of workers.
+    The result equals single-worker training up to rounding, for any number of workers. Spark retries failed tasks. A
+    job is also retried if one task takes several times as long as any earlier task.
 
-    Spark retries failed tasks. A worker counts as frozen when its part of a job takes several times as long as any part
-    before, at the latest after timeout_s; then the job is tried again.
+    Args:
+        depth: Number of levels of the reduction tree. 0 picks the fastest depth that fits `spark.driver.maxResultSize`.
+        timeout_s: Time after which a task is always considered hung.
     """
 
     depth: int = field(default=0, metadata={"within": Interval(0, math.inf, "[)", integer=True)})
@@ -56,24 +57,24 @@ class TreeAggregate:
         check_fields(self)
 
     def placement(self, workers: int) -> Placement:
-        """As `Strategy.placement`: every worker trains."""
+        """Give every worker one data shard. See `Strategy.placement`."""
         return Placement.of(workers)
 
     def plan(self, workers: int, slots: Slots) -> tuple[TreeAggregate, int]:
-        """As `Strategy.plan`. Any number of slots will do, since tasks need not run at the same time."""
+        """Accept any number of task slots, because tasks need not run concurrently. See `Strategy.plan`."""
         return self, workers
 
     def simulated(self, workers: int) -> simulate.SimulatedMode:
-        """As `Strategy.simulated`."""
+        """Describe tree aggregation to the performance simulator. See `Strategy.simulated`."""
         return simulate.SimulatedThroughDriver(STAGE_S, DRIVER_BYTES_PER_S, depth=self.depth)
 
     def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
-        """Trains loop.task over the shards. Each update and each evaluation is one job of the backend."""
+        """Train with one backend job per step and per validation pass. See `Strategy.train`."""
         with loop.watching():
             self.go_on(loop, shards, backend)
 
     def go_on(self, loop: Loop, shards: Shards, backend: Backend) -> None:
-        """Does what `train` does, where the loop is being watched already."""
+        """Run the remaining epochs of a fit that another strategy started, without restarting callbacks."""
         task, run = loop.task, loop.run
         parts, nbytes = len(shards.handles), StepVector.length(task.model.layout) * run.params.itemsize
         if task.training.virtual_workers is not None:
@@ -85,24 +86,23 @@ class TreeAggregate:
 
 
 class FixedCost:
-    """Warns, once, where most of the time of updates is Spark's fixed cost of a job."""
+    """Warns once if Spark's per-job overhead dominates the step time."""
 
     def __init__(self) -> None:
         self._seconds: list[tuple[float, float]] = []
 
     def note(self, job_s: float, work_s: float, left: int) -> None:
-        """An update took so long, in which all workers together computed for work_s; so many are left to make."""
-        if len(self._seconds) == WATCHED:
+        """Record a step's wall time `job_s` and total compute time `work_s`, with `left` steps remaining."""
+        if len(self._seconds) == TIMED_STEPS:
             return
         self._seconds.append((job_s, work_s))
-        if len(self._seconds) < WATCHED:
+        if len(self._seconds) < TIMED_STEPS:
             return
         job_s, work_s = (median(column) for column in zip(*self._seconds, strict=True))
-        if job_s > RULES * work_s and (job_s - work_s) * left > WORTH_S:
+        if job_s > OVERHEAD_RATIO * work_s and (job_s - work_s) * left > WARN_AFTER_S:
             log.warning(
-                "An update takes %.2g s, of which the workers compute %.2g s; the rest is what a Spark job costs, "
-                "%.0f s until the end of the fit. Let the workers train among themselves (strategy = "
-                '"allreduce"), or raise training.batch_size.',
+                "A step takes %.2g s, of which the workers compute for %.2g s. The rest is Spark job overhead and will "
+                'add %.0f s to this fit. Use the "allreduce" strategy or a larger batch_size.',
                 job_s,
                 work_s,
                 (job_s - work_s) * left,
@@ -125,8 +125,8 @@ class _TreeSteps(Steps):
         with loop.span("job"), ExitStack() as stack:
             with loop.span("broadcast"):
                 params = stack.enter_context(self.backend.share(loop.run.params))
-            fn = functools.partial(_gradient, self.task, params, epoch, index)
-            plus = Part.plus if loop.task.tables is None else functools.partial(_joined, self.task)
+            fn = functools.partial(_compute_gradient, self.task, params, epoch, index)
+            plus = Part.plus if loop.task.tables is None else functools.partial(_add_sparse, self.task)
             part = self.backend.tree_aggregate(self.shards, fn, plus, self.depth, self.pace).total()
         loop.run.note_job(part.usage, time.perf_counter() - started)
         with loop.span("update"):
@@ -146,10 +146,12 @@ class _TreeSteps(Steps):
 
 
 def tree_depth(parts: int, nbytes: int, limit: int | None) -> int:
-    """Returns the depth at which a tree adds up `parts` vectors of `nbytes` soonest.
+    """Choose the tree depth that sums `parts` vectors of `nbytes` bytes fastest.
 
-    With depth d the driver receives ceil(parts^(1/d)) vectors, after d - 1 stages in which each node adds as many.
-    limit: bytes that the driver may receive. Errors: ConfigError where even two vectors exceed it.
+    At depth d the driver receives ceil(parts^(1/d)) vectors, after d - 1 stages with the same fan-in.
+
+    Raises:
+        ConfigError: If even two vectors exceed `limit`, the number of bytes that the driver may receive.
     """
     depths = range(1, max(1, math.ceil(math.log2(max(parts, 2)))) + 1)
     fan_in = {d: max(min(2, parts), math.ceil(parts ** (1 / d))) for d in depths}
@@ -163,13 +165,13 @@ def tree_depth(parts: int, nbytes: int, limit: int | None) -> int:
     return min(fitting, key=lambda d: d * fan_in[d] * nbytes / DRIVER_BYTES_PER_S + (d - 1) * STAGE_S)
 
 
-def _gradient(task: Remote[Task], params: Remote[Array], epoch: int, step: int, handle: Handle) -> Part:
+def _compute_gradient(task: Remote[Task], params: Remote[Array], epoch: int, step: int, handle: Handle) -> Part:
     worker = open_worker(task.value, handle)
     return Part.measured(handle.part, lambda: who_computes(worker).sums(params.value, epoch, step))
 
 
-def _joined(task: Remote[Task], a: Part, b: Part) -> Part:
-    """The sum of two parts, with the rows of large tables that either has."""
+def _add_sparse(task: Remote[Task], a: Part, b: Part) -> Part:
+    """Add two sparse partial results over the union of their embedding rows."""
     working = _working_set(task.value, a)
     assert working is not None
     assert b.rows is not None
@@ -183,6 +185,6 @@ def _working_set(task: Task, part: Part) -> WorkingSet | None:
 
 
 def evaluate_shard(task: Remote[Task], params: Remote[Array], handle: Handle) -> Part:
-    """Returns the metric sums over the validation rows of one shard."""
+    """Compute the metric sums over the validation rows of one shard."""
     worker = open_worker(task.value, handle)
     return who_computes(worker).evaluate(params.value)

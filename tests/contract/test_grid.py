@@ -1,7 +1,6 @@
-"""Every mode with every option: some combinations, all of them with SPARKDL_GRID=all.
+"""Every strategy with every option: a pair trains unless the compatibility table lists it.
 
-No combination may end in another error than a ConfigError that says what to do; what trains gives finite weights, a
-figure for each epoch, and predictions.
+A seeded sample of the supported pairs is trained; SPARKDL_GRID=all trains all of them.
 """
 
 from __future__ import annotations
@@ -19,6 +18,7 @@ import sparkdl
 from sparkdl import nn, optim
 from sparkdl.api import CheckpointPlan
 from sparkdl.errors import ConfigError
+from sparkdl.strategies.compatibility import Setup, find_conflicts
 from sparkdl.train import EarlyStopping, Training
 from tests.catalogue import FREE, RELAXED, STRATEGIES, StrategyCase
 from tests.conftest import DRAW
@@ -66,6 +66,8 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "clip-value": {"training": {"clip": optim.Clip(value=0.01)}},
     "mixup": {"training": {"mixup": 0.4}},
     "virtual-workers": {"training": {"virtual_workers": 5}},
+    "sparse-embeddings": {"training": {"embedding_updates": "sparse"}},
+    "dense-embeddings": {"training": {"embedding_updates": "dense"}},
     "profile": {"training": {"profile": True}},
     "short-epochs": {"training": {"steps_per_epoch": 2, "validate_every": 2}},
     "skip": {"training": {"on_nonfinite": "skip"}},
@@ -92,7 +94,15 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "frozen": {"freeze": ["dense_0"]},
     "checkpoints": {"checkpoints": {"every_steps": 3}},
 }
-PAIRS = [(mode, option) for mode in MODES for option in OPTIONS]
+
+
+def conflicts(mode, option):
+    changes = OPTIONS[option]
+    return list(find_conflicts(Setup(mode.strategy, Training(**changes.get("training", {})), changes.get("optimizer"))))
+
+
+UNSUPPORTED = [(mode, option) for mode in MODES for option in OPTIONS if conflicts(mode, option)]
+PAIRS = [(mode, option) for mode in MODES for option in OPTIONS if not conflicts(mode, option)]
 if os.environ.get("SPARKDL_GRID") != "all":
     PAIRS = [PAIRS[i] for i in sorted(np.random.default_rng(DRAW).choice(len(PAIRS), SAMPLED, replace=False))]
 
@@ -112,15 +122,19 @@ def fit(mode: StrategyCase, folder: Path, **changes: Any) -> tuple[sparkdl.Train
 
 
 @pytest.mark.parametrize(("mode", "option"), [pytest.param(m, o, id=f"{DRAW}-{m.id}-{o}") for m, o in PAIRS])
-def test_any_mode_goes_with_any_option(mode: StrategyCase, option: str, tmp_path: Path) -> None:
-    try:
-        model, table = fit(mode, tmp_path, **OPTIONS[option])
-    except ConfigError as e:
-        assert len(str(e)) > 40  # noqa: PT017  # a refusal says what to do, in a sentence
-        return
+def test_supported_pair_trains(mode: StrategyCase, option: str, tmp_path: Path) -> None:
+    model, table = fit(mode, tmp_path, **OPTIONS[option])
+    assert model.updates > 0
     assert np.isfinite(model.params).all()
     assert 1 <= len(model.history["epoch"]) <= 2
     assert np.isfinite(model.history["loss"]).all()
     assert np.isfinite(model.evaluate(table)["loss"])
     if option == "checkpoints":
         assert any(path.name.startswith("step-") for path in tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(("mode", "option"), [pytest.param(m, o, id=f"{m.id}-{o}") for m, o in UNSUPPORTED])
+def test_unsupported_pair_is_rejected_before_data_is_read(mode, option, tmp_path):
+    with pytest.raises(ConfigError) as error:  # reading the absent file would raise DataError
+        fit(mode, tmp_path, data=lambda _: str(tmp_path / "absent.parquet"), **OPTIONS[option])
+    assert conflicts(mode, option)[0][1].label in str(error.value)

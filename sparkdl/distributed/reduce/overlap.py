@@ -1,8 +1,6 @@
-"""Overlap of communication and computation: gradients of the last layers are reduced during the backward pass.
+"""Gradient buckets, which overlap communication with the backward pass.
 
 Li et al., "PyTorch Distributed: Experiences on Accelerating Data Parallel Training" (arXiv:2006.15704), section 3.2.
-
-How large the buckets are in which gradients leave during the backward pass.
 """
 
 from __future__ import annotations
@@ -23,9 +21,9 @@ __all__ = ["MIB", "BucketSize", "Buckets", "ReductionThread", "bucket_bounds"]
 
 
 def bucket_bounds(segments: Sequence[Segment], itemsize: int, bucket_bytes: int) -> tuple[int, ...]:
-    """Where consecutive parameters are cut, descending from their end to their start: each bucket ends at a parameter.
+    """Split consecutive parameters into buckets and return the boundaries in descending order.
 
-    A bucket takes parameters from the end until it has bucket_bytes; 0 makes one of all.
+    Starting from the last parameter, each bucket grows until it holds `bucket_bytes`. A size of 0 gives one bucket.
     """
     start, stop = (segments[0].start, segments[-1].stop) if segments else (0, 0)
     bounds = [stop]
@@ -39,9 +37,9 @@ def bucket_bounds(segments: Sequence[Segment], itemsize: int, bucket_bytes: int)
 
 
 class ReductionThread:
-    """Carries out reductions in a thread of its own, one after the other, in the order in which they were sent.
+    """Runs reductions on a background thread, in submission order.
 
-    `interrupt` ends the one under way when the thread is closed before it is done.
+    `interrupt` aborts the running reduction if the thread is closed early.
     """
 
     def __init__(self, reduce: Callable[[Array], None], interrupt: Callable[[str], None]) -> None:
@@ -50,23 +48,22 @@ class ReductionThread:
         self._last: Future[None] | None = None
 
     def send(self, vec: Array) -> Future[None]:
-        """Reduce vec, in place, after those sent before; it must not be touched until the result is there."""
+        """Queue an in-place reduction of `vec`, which must not be touched until the future completes."""
         self._last = self._pool.submit(self._reduce, vec)
         return self._last
 
     def close(self) -> None:
-        """End the thread; whatever it still does is interrupted."""
+        """Stop the thread, interrupting any running reduction."""
         if self._last is not None and not self._last.done():
-            self._interrupt("the step failed while its gradients were under way")
+            self._interrupt("the step failed while its gradients were being reduced")
         self._pool.shutdown(wait=True, cancel_futures=True)
 
 
 class Buckets:
-    """Reduces a part of a vector bucket by bucket: those that `ready` completes at once, the others in `finish`.
+    """Reduces gradients bucket by bucket as the backward pass completes them.
 
-    That part has the entries of consecutive parameters, `segments`, cut at `bounds` (see `bucket_bounds`), and `tail`,
-    others of vec. All ranks cut alike and send in the same order, whatever the order in which their layers are ready.
-    The first parameters are sent last, together with the tail: one message fewer.
+    All ranks use the same `bounds` and send buckets in the same order, regardless of the order in which their layers
+    finish. The bucket of the first layers is sent last, in one message with the extra values in `tail`.
     """
 
     def __init__(
@@ -79,18 +76,18 @@ class Buckets:
         self._sent: list[Future[None]] = []
         self._first = vec[bounds[-1] : bounds[-2]]
         self._rest = np.empty(self._first.size + tail.size, vec.dtype)
-        self._begin()
+        self._reset()
 
     @classmethod
     def cut(
         cls, segments: Sequence[Segment], vec: Array, tail: Array, bucket_bytes: int, reductions: ReductionThread
     ) -> Self | None:
-        """Returns buckets of so many bytes; None where there would be no more than one."""
+        """Create buckets of `bucket_bytes` bytes, or return None if there would be only one."""
         bounds = bucket_bounds(segments, vec.itemsize, bucket_bytes)
         return cls(segments, vec, tail, bounds, reductions) if len(bounds) > 2 else None
 
     def ready(self, path: str) -> None:
-        """The gradients of the layer at path are complete; send the buckets that this completes."""
+        """Mark the gradients of the layer at `path` as complete and send any completed buckets."""
         if path not in self._owned:
             self._owned[path] = [name for name in self._starts if not path or name.startswith(f"{path}/")]
         for names in self._waiting:
@@ -99,10 +96,7 @@ class Buckets:
             self._send_next()
 
     def finish(self) -> None:
-        """Send the buckets that are left, the rest last, and return when all have been reduced: then a new step begins.
-
-        Errors: CommError.
-        """
+        """Send the remaining buckets, wait for all reductions and reset for the next step."""
         while len(self._sent) < len(self._bounds) - 2:
             self._send_next()
         first, tail, rest = self._first, self._tail, self._rest
@@ -111,10 +105,10 @@ class Buckets:
         for future in self._sent:
             future.result()
         first[...], tail[...] = rest[: first.size], rest[first.size :]
-        self._begin()
+        self._reset()
 
-    def _begin(self) -> None:
-        """A new step: nothing is ready."""
+    def _reset(self) -> None:
+        """Mark all gradients as pending."""
         cuts = self._bounds[:-1]
         self._waiting = [set() for _ in cuts]
         for name, start in self._starts.items():
@@ -127,35 +121,36 @@ class Buckets:
 
 
 MIB = 1 << 20
-BUCKET_BYTES = (0, 1 * MIB, 4 * MIB, 16 * MIB)  # what is tried; 0: no overlap
-TRIALS = 4  # steps with each, of which the first does not count
-WORTH = 0.97  # times the seconds of a step without overlap that buckets must come down to
-KEPT = "bucket_bytes"  # the size that was found, in a mode's state
+BUCKET_BYTES = (0, 1 * MIB, 4 * MIB, 16 * MIB)  # candidate sizes; 0 disables overlap
+TRIALS = 4  # steps per candidate, including one warm-up step
+REQUIRED_RATIO = 0.97  # overlap must reduce the step time to this fraction to be chosen
+STATE_KEY = "bucket_bytes"  # key of the tuned size in the strategy state
 
 
 class BucketSize:
-    """The size of buckets, the same on all ranks of `comm`: `mib` MiB, or what makes a step fastest where that is None.
+    """The bucket size shared by all ranks: `mib` MiB, or tuned during the first steps if `mib` is None.
 
-    nbytes: the size at present; 0: gradients leave in one message, after the pass. may_overlap: whether it ever is, or
-    will be, another one.
+    Attributes:
+        nbytes: The current size. 0 sends all gradients in one message after the backward pass.
+        may_overlap: Whether any candidate size is nonzero.
     """
 
     def __init__(self, mib: float | None, context: WorkerContext, comm: Transport) -> None:
         self._comm, self._state = comm, context.run.strategy_state
-        self._sizes = [0]  # those to try
+        self._sizes = [0]  # candidates
         if comm.size > 1 and mib is not None:
             self._sizes = [int(mib * MIB)]
-        elif comm.size > 1 and KEPT in self._state:
-            self._sizes = [int(self._state[KEPT])]
+        elif comm.size > 1 and STATE_KEY in self._state:
+            self._sizes = [int(self._state[STATE_KEY])]
         elif comm.size > 1:
             segments, itemsize = context.task.model.layout.trainable_segments, context.run.params.itemsize
             distinct = {bucket_bounds(segments, itemsize, size): size for size in reversed(BUCKET_BYTES)}
             self._sizes = sorted(distinct.values())
-        self._seconds: list[list[float]] = [[]]  # of the steps with each so far
+        self._seconds: list[list[float]] = [[]]  # step times per candidate
         self.nbytes, self.may_overlap = self._sizes[0], any(self._sizes)
 
     def step_over(self, seconds: float) -> bool:
-        """Notes how long a step took; returns whether the next ones have another size. All ranks call it together."""
+        """Record a step time and return whether the bucket size changed. Collective."""
         if len(self._sizes) == 1:
             return False
         self._seconds[-1].append(seconds)
@@ -165,13 +160,13 @@ class BucketSize:
             self.nbytes = self._sizes[len(self._seconds)]
             self._seconds.append([])
         else:
-            self.nbytes = self._state[KEPT] = self._fastest()
+            self.nbytes = self._state[STATE_KEY] = self._select_fastest()
             self._sizes = [self.nbytes]
         return True
 
-    def _fastest(self) -> int:
-        """The size with the shortest steps on the slowest rank."""
+    def _select_fastest(self) -> int:
+        """Select the bucket size with the shortest median step time on the slowest rank."""
         times = np.array([median(laps[1:]) for laps in self._seconds])
         allreduce(self._comm, times, "max", "tree")
-        times[0] *= WORTH
+        times[0] *= REQUIRED_RATIO
         return self._sizes[int(np.argmin(times))]

@@ -1,4 +1,4 @@
-"""Sums of vectors over all ranks of a mode: by a chosen algorithm, and compressed where that is asked for."""
+"""Selection of the allreduce algorithm, and compressed reduction with error feedback."""
 
 from __future__ import annotations
 
@@ -37,35 +37,37 @@ __all__ = [
 
 HIERARCHICAL = ("hierarchical", "hierarchical_sliced")
 NAMES = ("auto", "fastest", *ALLREDUCE_ALGORITHMS, *HIERARCHICAL)
-BUDGET_S = 0.3  # of the race between algorithms
-MEMORY = "memory/"  # names of a compressor's state among what differs between ranks
-EARLIER = "compress/"  # the same in checkpoints of version 0.1.0
+BUDGET_S = 0.3  # time allowed for benchmarking the algorithms
+MEMORY = "memory/"  # key prefix of compressor state in the per-rank state
+FORMAT_1_PREFIX = "compress/"  # the prefix in checkpoint format 1
 
 
 def check_algorithm(name: str) -> None:
-    """Raise ValueError unless `reducer_for` knows the name."""
+    """Raise ValueError if `name` is not a known allreduce algorithm."""
     if name not in NAMES:
         raise InvalidValueError(f"algorithm must be one of {', '.join(NAMES)}; got {name!r}.")
 
 
 def check_hosts(name: str, slots: Slots) -> None:
-    """Raise ConfigError for an algorithm that needs several hosts, where all ranks will run on one."""
+    """Raise ConfigError if a hierarchical algorithm is requested but all ranks share one host."""
     if name in HIERARCHICAL and slots.within != "cluster":
-        raise ConfigError(_needs_hosts(name, "all workers run on one host"))
+        raise ConfigError(_format_hosts_error(name, "all workers run on one host"))
 
 
 def reducer_for(name: str, context: WorkerContext, group: Transport | None = None) -> AllReducer:
-    """The named algorithm, or a choice among several ("auto", "fastest"), which stays what it was over a relaunch.
+    """Create the allreduce implementation for an algorithm name. Collective over `group`, or all ranks.
 
-    All ranks call it together. group: of the ranks that reduce, where that is not all.
-    Errors: ConfigError where the algorithm does not suit the hosts.
+    The choice that "fastest" makes is stored in the strategy state, so it survives a restart.
+
+    Raises:
+        ConfigError: If a hierarchical algorithm does not suit the placement of the ranks.
     """
     comm = context.comm if group is None else group
     if name == "auto":
-        budget_s = 0.0 if isinstance(context.comm, InProcessTransport) else BUDGET_S  # threads need no race
+        budget_s = 0.0 if isinstance(context.comm, InProcessTransport) else BUDGET_S  # not worth it for threads
         return AllReducer(comm, budget_s=budget_s, reproducible=True)
     if name in HIERARCHICAL and name not in algorithms(Hosts.of(comm.hosts)):
-        raise ConfigError(_needs_hosts(name, f"{comm.size} workers run on {len(set(comm.hosts))} of them"))
+        raise ConfigError(_format_hosts_error(name, f"{comm.size} workers run on {len(set(comm.hosts))} of them"))
     if name != "fastest":
         return AllReducer(comm, algorithm=name)
     known = context.run.strategy_state.get("table")
@@ -74,41 +76,41 @@ def reducer_for(name: str, context: WorkerContext, group: Transport | None = Non
     return reducer
 
 
-def _needs_hosts(name: str, found: str) -> str:
+def _format_hosts_error(name: str, actual: str) -> str:
     return (
         f'strategy.algorithm = "{name}" sums within hosts and then between them: it needs several hosts, and several '
-        f'workers on one of them, but {found}. Take "auto".'
+        f'workers on one of them, but {actual}. Use "auto".'
     )
 
 
 def named_memories(states: Sequence[CompressorState]) -> dict[str, Array]:
-    """The state of the compressors of consecutive pieces of a vector, by the names under which a relaunch finds it."""
+    """Flatten the compressor states of consecutive gradient ranges into named arrays for a checkpoint."""
     return {f"{MEMORY}{k}/{name}": a for k, state in enumerate(states) for name, a in state.items()}
 
 
 def restore_memories(
     states: Sequence[CompressorState], context: WorkerContext, heir: int = 0, sums_of: float = 1
 ) -> None:
-    """Give compressors the state that they had before a relaunch, in place.
+    """Restore compressor states after a restart, in place.
 
-    Where the ranks, the pieces or the compressor have changed, the rank `heir` owes what all ranks owed. sums_of: the
-    weight of a full minibatch, by which sums that version 0.1.0 remembered are divided.
+    If the ranks, the gradient ranges or the compressor changed, rank `heir` receives the sum of all error-feedback
+    residuals. Checkpoint format 1 stored residuals as sums; they are divided by the minibatch weight `sums_of`.
     """
-    found = {name.removeprefix(MEMORY): a for name, a in context.own.items() if name.startswith(MEMORY)}
+    saved = {name.removeprefix(MEMORY): a for name, a in context.own.items() if name.startswith(MEMORY)}
     for name, a in context.own.items():
-        if name.startswith(EARLIER):
-            name = name.removeprefix(EARLIER)
-            found[name if "/" in name else f"0/{name}"] = a / sums_of if a.dtype.kind == "f" else a
+        if name.startswith(FORMAT_1_PREFIX):
+            name = name.removeprefix(FORMAT_1_PREFIX)
+            saved[name if "/" in name else f"0/{name}"] = a / sums_of if a.dtype.kind == "f" else a
     slots = {f"{k}/{name}": slot for k, state in enumerate(states) for name, slot in state.items()}
-    if {name: a.shape[1:] for name, a in found.items()} == {name: slot.shape for name, slot in slots.items()} and all(
-        len(a) == context.comm.size for a in found.values()
+    if {name: a.shape[1:] for name, a in saved.items()} == {name: slot.shape for name, slot in slots.items()} and all(
+        len(a) == context.comm.size for a in saved.values()
     ):
         for name, slot in slots.items():
-            slot[...] = found[name][context.comm.rank]
+            slot[...] = saved[name][context.comm.rank]
         return
-    owed = [found[f"{k}/residual"].sum(axis=0) for k in range(len(found)) if f"{k}/residual" in found]
-    if owed and context.comm.rank == heir:
-        whole, at = np.concatenate(owed), 0
+    residuals = [saved[f"{k}/residual"].sum(axis=0) for k in range(len(saved)) if f"{k}/residual" in saved]
+    if residuals and context.comm.rank == heir:
+        whole, at = np.concatenate(residuals), 0
         for state in states:
             if "residual" in state:
                 size = state["residual"].size
@@ -117,12 +119,12 @@ def restore_memories(
 
 
 def from_zero(segments: Sequence[Segment]) -> list[Segment]:
-    """Returns consecutive segments of a vector as those of a vector that has no others."""
+    """Shift consecutive segments so that the first one starts at offset 0."""
     return [s._replace(start=s.start - segments[0].start, stop=s.stop - segments[0].start) for s in segments]
 
 
 class SummedPiece(NamedTuple):
-    """A piece of a vector, `where` it stands, what sums it over its ranks, and what their compressor remembers."""
+    """A range of the gradient vector with its reducer and its compressor state."""
 
     where: slice
     reducer: AllReducer
@@ -130,12 +132,11 @@ class SummedPiece(NamedTuple):
 
 
 class CompressedSum:
-    """Sums of vectors by compressed messages.
+    """Compressed allreduce with error feedback.
 
-    Each rank remembers what its messages leave out and adds it to its next vector. Vectors are therefore parts of the
-    update itself: gradient sums come divided by the weight of the whole minibatch, which differs from step to step.
-
-    summed: what sums which consecutive parameters, by their places in the vector; others are left as they are.
+    Each rank adds its compression error to its next vector. Gradients are therefore divided by the global minibatch
+    weight before compression, since that weight differs between steps. `summed` pairs each reducer with the consecutive
+    parameters that it reduces; other entries are left unchanged.
     """
 
     def __init__(
@@ -155,11 +156,11 @@ class CompressedSum:
 
     @property
     def memories(self) -> list[CompressorState]:
-        """The state of each piece's compressor, which a relaunch must know."""
+        """The compressor state of each gradient range, which a restart must restore."""
         return [piece.state for piece in self.pieces]
 
     def add_up(self, vec: Array, step: int) -> None:
-        """Sum vec over the ranks, in place; step sets the random numbers of this sum apart."""
+        """Sum `vec` over the ranks, in place. `step` seeds stochastic compressors."""
         for where, reducer, state in self.pieces:
             traffic = compressed_allreduce(
                 reducer.transport, self._compressor, vec[where], state, self._seed, step, 0, reducer
@@ -168,10 +169,9 @@ class CompressedSum:
             self._dense += traffic.dense
 
     def mean(self, sums: StepVector, step: int) -> Array:
-        """The mean gradient, of which each rank compresses its part: what one minibatch owes then fits any other.
+        """Compute the global mean gradient in place from local gradients and the reduced loss and weight.
 
-        sums: gradients of this rank, which are used up, and figures of all. A minibatch without weight, or with a loss
-        that is not finite, makes no update: nothing is sent, and all is owed as before.
+        If the minibatch has zero weight or a non-finite loss, nothing is sent and the residuals do not change.
         """
         if not math.isfinite(sums.loss):
             sums.gradient.fill(np.nan)
@@ -180,7 +180,7 @@ class CompressedSum:
         return sums.gradient
 
     def figures(self) -> dict[str, Any]:
-        """Of the epoch: megabytes that this rank sent, and their ratio to what a ring would have sent."""
+        """Return and reset the megabytes sent and their ratio to an uncompressed ring allreduce."""
         figures = {"sent_mb": self._sent / 1e6, "sent_ratio": self._sent / self._dense if self._dense else 1.0}
         self._sent = self._dense = 0
         return figures

@@ -1,4 +1,4 @@
-"""An optimizer in slices: each rank keeps the slots of its slice of the parameters and updates that slice alone.
+"""Optimizer state sharding: each rank keeps the state of one parameter shard and updates only that shard.
 
 Rajbhandari et al., "ZeRO: Memory Optimizations Toward Training Trillion Parameter Models" (arXiv:1910.02054), stage 1.
 Bytes on the wire are those of a ring allreduce; the optimizer's memory and time are divided by the number of ranks.
@@ -23,7 +23,7 @@ __all__ = ["SlicedUpdate", "segments_within", "slice_bounds"]
 
 
 def slice_bounds(optimizer: Optimizer, layout: Layout, size: int, whole: bool = False) -> tuple[int, ...]:
-    """The size + 1 bounds of the ranks' slices: equal ones, or whole tensors, as some rules of optimizers need them."""
+    """Compute the size + 1 shard boundaries, aligned to tensors for `whole` or a layer-wise optimizer."""
     n = layout.num_trainable
     even = [n * r // size for r in range(size + 1)]
     if isinstance(optimizer, ElementwiseRule) and not whole:
@@ -33,9 +33,9 @@ def slice_bounds(optimizer: Optimizer, layout: Layout, size: int, whole: bool = 
 
 
 class SlicedUpdate:
-    """`train.apply_update` spread over the ranks; every rank ends with the same parameters.
+    """An optimizer step sharded across ranks, after which all ranks have the same parameters.
 
-    Slots in run.opt_state shrink to this rank's slice; `optimizer_state` puts the whole together again.
+    `run.opt_state` shrinks to this rank's shard; `optimizer_state` reassembles the full state.
     """
 
     def __init__(self, task: Task, run: Run, comm: Transport, allreduce: Callable[[Array], None]) -> None:
@@ -44,34 +44,34 @@ class SlicedUpdate:
         self._bounds = slice_bounds(task.optimizer, layout, comm.size)
         own = slice(self._bounds[comm.rank], self._bounds[comm.rank + 1])
         self._own = OwnSlice(own, tuple(segments_within(layout, own)), self._norm)
-        self._sliced = set(run.opt_state) - {"t"}  # the count of updates is no vector
+        self._sliced = set(run.opt_state) - {"t"}  # t is the step counter
         for name in self._sliced:
             run.opt_state[name] = run.opt_state[name][own].copy()
 
     def apply(self, sums: StepVector) -> StepSums:
-        """Reduce the sums of this rank, which are used up, and update run.params and run.opt_state in place."""
+        """Reduce-scatter the gradients, update the local shard and allgather the parameters, in place."""
         gradient = reduce_scatter(self._comm, sums.gradient, bounds=self._bounds)
         self._allreduce(sums.rest)
-        made = apply_update(self._task, self._run, sums, sums.mean(gradient), self._own)
+        summary = apply_update(self._task, self._run, sums, sums.mean(gradient), self._own)
         allgather(self._comm, self._run.params[: self._bounds[-1]], self._bounds)
-        return made
+        return summary
 
     def optimizer_state(self) -> Mapping[str, Array]:
-        """Every slot whole, on all ranks."""
+        """Gather the full optimizer state on all ranks."""
         whole = {
             name: np.concatenate(allgatherv(self._comm, self._run.opt_state[name])) for name in sorted(self._sliced)
         }
         return self._run.opt_state | whole
 
     def _norm(self, grad: Array) -> float:
-        """Of the whole gradient, given this rank's slice of it."""
+        """Compute the global gradient norm from this rank's shard."""
         squares = np.array([norm(grad) ** 2])
         self._allreduce(squares)
         return float(np.sqrt(squares[0]))
 
 
 def segments_within(layout: Layout, own: slice) -> list[Segment]:
-    """The parameters that lie in the slice, or the parts of them that do, counted from its start."""
+    """Clip the trainable segments to the range `own`, with offsets relative to its start."""
     parts = []
     for s in layout.trainable_segments:
         start, stop = max(s.start, own.start), min(s.stop, own.stop)

@@ -1,4 +1,4 @@
-"""Allreduce among virtual workers: the same bits on any number of ranks."""
+"""Allreduce over virtual workers, which is bitwise identical on any number of ranks."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ __all__ = ["VirtualSteps", "roots_of_ranks"]
 
 
 def roots_of_ranks(count: int, size: int) -> list[list[Subtree]]:
-    """For each of `size` ranks the subtrees that it adds up, where they share `count` virtual workers."""
+    """List the subtrees that each of `size` ranks sums locally when they share `count` virtual workers."""
     placement = Placement.of(size, ranges=count)
     return [roots(count, placement.ranges_of(rank)) for rank in range(size)]
 
 
 class VirtualSteps(WorkerSteps):
-    """Every rank sends the sums of its virtual workers' subtrees, and all make the same update of their total."""
+    """Training steps that reduce the virtual workers' gradients along a fixed binary tree."""
 
     def __init__(self, context: WorkerContext) -> None:
         super().__init__(context)
@@ -46,29 +46,29 @@ class VirtualSteps(WorkerSteps):
             vec = next(iter(part.virtual.found.values()))[0]
             StepVector.over(layout, vec).request_stop(True)
         computed = time.perf_counter()
-        vec, metrics = self._total(part.virtual)
+        vec, metrics = self._reduce_all(part.virtual)
         exposed_s = time.perf_counter() - computed
         sums = StepVector.over(layout, vec)
-        made = apply_update(context.task, context.run, sums)
+        summary = apply_update(context.task, context.run, sums)
         context.record_time(started, part.data_s, exposed_s)
         context.stop_if_requested(sums.stop_requests)
         if context.comm.rank:
-            metrics[...] = 0  # `totals` adds up what the ranks have
-        return Step(made, metrics, part.profile)
+            metrics[...] = 0  # already reduced, and `totals` sums over the ranks again
+        return Step(summary, metrics, part.profile)
 
     def evaluate(self, params: Array) -> Array:
         part = self._virtual.evaluate(params)
         assert part.virtual is not None
-        return self._total(part.virtual)[1]
+        return self._reduce_all(part.virtual)[1]
 
-    def _total(self, own: TreeSum) -> list[Array]:
-        """The sums over all ranks, from this rank's subtrees, whose arrays are used up."""
+    def _reduce_all(self, own: TreeSum) -> list[Array]:
+        """Reduce the step vector and the metric sums over all ranks, overwriting the local subtree sums."""
         if self.context.comm.size == 1:
             return list(own.total)
         return [self._sum({subtree: term[i] for subtree, term in own.found.items()}) for i in range(2)]
 
     def _sum(self, own: Mapping[Subtree, Array]) -> Array:
-        """The sum of arrays (n,) that belong to subtrees. Each rank adds up one slice of all, which the others get."""
+        """Sum per-subtree arrays (n,) in tree order with a reduce-scatter followed by an allgather."""
         comm, like = self.context.comm, next(iter(own.values()))
         bounds = cuts(like.size, comm.size)
         slices = [slice(*pair) for pair in pairwise(bounds)]

@@ -1,4 +1,4 @@
-"""Large tables that are spread over the workers: each holds some rows, and looks up the others' over the network."""
+"""Row-wise sharding of embedding tables across workers."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ __all__ = ["Lookup", "TableShards"]
 
 @dataclass(frozen=True, eq=False)
 class TableShards:
-    """The large tables of a model on `size` ranks, of which rank r holds the rows r, r + size, r + 2 size, ...
+    """Round-robin sharding of embedding tables: rank r holds rows r, r + size, r + 2 size, and so on.
 
-    Rows that many samples name often stand side by side, as frequent values do in a vocabulary: so these are spread,
-    too. All other parameters are on every rank, or `divided` by the same rule, along their first axis.
+    Frequent values are adjacent in a vocabulary, so round-robin placement balances the load. Dense parameters are
+    replicated, or with `divided` sharded by the same rule along their first axis.
     """
 
     model: Model
@@ -33,46 +33,46 @@ class TableShards:
     divided: bool = False
 
     def parts(self) -> StateParts:
-        """Returns which rank holds which parameters."""
+        """Return the mapping from ranks to the parameters that they hold."""
         ranks = range(self.size)
         return StateParts(tuple(map(self._part, ranks)), tuple(ranks))
 
     def held(self, rank: int) -> WorkingSet:
-        """Returns no row of what a rank holds, numbered as it has them; `joined` adds some."""
+        """Return an empty working set over the shard of `rank`, in shard-local row indices."""
         tables = LargeTables(
-            tuple(t._replace(size=n) for t, n in zip(self.tables.tables, self._rows(rank), strict=True))
+            tuple(t._replace(size=n) for t, n in zip(self.tables.tables, self._count_rows(rank), strict=True))
         )
-        return WorkingSet(self.model.with_rows(self._counts(rank)), tables, np.empty(0, np.int64))
+        return WorkingSet(self.model.with_rows(self._count_rows_by_name(rank)), tables, np.empty(0, np.int64))
 
     def by_rank(self, rows: Array) -> Iterator[tuple[Array, Array]]:
-        """Yields for each rank the places of those among the rows (n,) that it holds, and their numbers there."""
+        """For each rank, yield the positions in `rows` (n,) that it owns and their shard-local indices."""
         table = np.searchsorted(self.tables.bounds, rows, side="right") - 1
         place, holder = np.divmod(rows - self.tables.bounds[table], self.size)
         for rank in range(self.size):
             at = np.flatnonzero(holder == rank)
-            firsts = np.cumsum([0, *self._rows(rank)])
+            firsts = np.cumsum([0, *self._count_rows(rank)])
             yield at, firsts[table[at]] + place[at]
 
     def common(self, rank: int) -> ModelPart:
-        """Returns what a rank holds of all that is no row of a table, as `WorkingSet.common` has it."""
+        """Return the partition of the dense (non-embedding) parameters that `rank` holds."""
         nothing = WorkingSet(self.model, self.tables, np.empty(0, np.int64))
         return ModelPart(self.held(rank).layout, nothing.layout, self._slices(rank))
 
     def _part(self, rank: int) -> ModelPart:
         layout = self.model.layout
-        return ModelPart(layout.resized(self._counts(rank)), layout, self._slices(rank))
+        return ModelPart(layout.resized(self._count_rows_by_name(rank)), layout, self._slices(rank))
 
     def _slices(self, rank: int) -> dict[str, ParameterSlice]:
-        """What it has of each parameter that it does not have whole."""
-        return dict.fromkeys(self._counts(rank), ParameterSlice((slice(rank, None, self.size),)))
+        """Map each sharded parameter to the slice that `rank` holds."""
+        return dict.fromkeys(self._count_rows_by_name(rank), ParameterSlice((slice(rank, None, self.size),)))
 
-    def _rows(self, rank: int) -> list[int]:
-        """How many rows of each table a rank holds."""
+    def _count_rows(self, rank: int) -> list[int]:
+        """Count the rows of each embedding table that `rank` holds."""
         return [len(range(rank, table.size, self.size)) for table in self.tables.tables]
 
-    def _counts(self, rank: int) -> dict[str, int]:
-        """How many rows that is."""
-        held = zip(self.tables.tables, self._rows(rank), strict=True)
+    def _count_rows_by_name(self, rank: int) -> dict[str, int]:
+        """Map each sharded parameter to the number of rows that `rank` holds."""
+        held = zip(self.tables.tables, self._count_rows(rank), strict=True)
         counts = {name: count for table, count in held for name in table.names}
         if not self.divided:
             return counts
@@ -81,10 +81,10 @@ class TableShards:
 
 
 class Lookup:
-    """One exchange of rows, in which all ranks take part: each gets those that it `asked` for from their holders.
+    """A collective all-to-all lookup, in which each rank fetches the embedding rows in `asked` from their owners.
 
-    held: no row of what this rank holds, as `TableShards.held` has it. After it, that and the rows that others, or this
-    one, have asked for.
+    Attributes:
+        held: The working set of local rows that any rank has requested.
     """
 
     def __init__(self, comm: Transport, shards: TableShards, held: WorkingSet, asked: WorkingSet) -> None:
@@ -95,24 +95,24 @@ class Lookup:
         self._wanted = [np.searchsorted(self.held.rows, rows) for rows in wanted]
 
     def params(self, held: Array) -> Array:
-        """Returns the parameters of the model that was asked for, given what `self.held` takes of this rank's."""
+        """Assemble the parameters of the requested working set, given the local values of `self.held`."""
         asked, counts = self._asked, [self._asked.count(at) for at in self._places]
         params = np.zeros(asked.layout.size, held.dtype)
         asked.set_common(params, self.held.common(held))
-        found = alltoallv(self._comm, [self.held.entries(held, at) for at in self._wanted], counts)
-        for at, values in zip(self._places, found, strict=True):
+        received = alltoallv(self._comm, [self.held.entries(held, at) for at in self._wanted], counts)
+        for at, values in zip(self._places, received, strict=True):
             asked.add_entries(params, at, values)
         return params
 
     def sums(self, own: StepVector, allreduce: Callable[[Array], None]) -> StepVector:
-        """Returns the sums over all ranks for `self.held`, given this rank's for what it asked for.
+        """Send row gradients to their owners and allreduce the dense gradients.
 
-        Rows are added up by their holders, in the order of the ranks.
+        Owners add row gradients in rank order. The returned step vector covers `self.held`.
         """
         asked, held, counts = self._asked, self.held, [self.held.count(at) for at in self._wanted]
-        found = alltoallv(self._comm, [asked.entries(own.values, at) for at in self._places], counts)
+        received = alltoallv(self._comm, [asked.entries(own.values, at) for at in self._places], counts)
         total = np.zeros(StepVector.length(held.layout), own.values.dtype)
-        for at, values in zip(self._wanted, found, strict=True):
+        for at, values in zip(self._wanted, received, strict=True):
             held.add_entries(total, at, values)
         common = asked.common(own.values)
         allreduce(common)

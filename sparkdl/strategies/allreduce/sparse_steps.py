@@ -1,7 +1,7 @@
-"""Allreduce for models with large tables: an update sends and changes the rows that it looks up.
+"""Allreduce with sparse embedding updates: a step exchanges and updates only the rows that it looks up.
 
-The tables are on every worker, or spread over all of them: the hybrid of Naumov et al. 2019 (DLRM, arXiv:1906.00091),
-in which tables are model-parallel and the rest of the net is data-parallel.
+Embedding tables are either replicated or sharded. Sharding gives the hybrid parallelism of DLRM (Naumov et al. 2019,
+arXiv:1906.00091), with model-parallel embeddings and a data-parallel dense network.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ __all__ = ["ShardedTableSteps", "TableSteps"]
 
 
 class _LookupSteps(WorkerSteps):
-    """What both have in common: sums over all ranks, within passes too where BatchNorm wants these."""
+    """Base class of sparse steps, which sets up the allreduce and synchronized batch normalization."""
 
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:
         super().__init__(context)
@@ -42,7 +42,7 @@ class _LookupSteps(WorkerSteps):
 
 
 class TableSteps(_LookupSteps):
-    """The ranks tell each other which rows they need, and go on with a model that has those alone (`WorkingSet`)."""
+    """Steps with replicated embedding tables: ranks allgather their row indices and train on the union."""
 
     def step(self, epoch: int, index: int) -> Step:
         context, run, started = self.context, self.context.run, time.perf_counter()
@@ -57,17 +57,17 @@ class TableSteps(_LookupSteps):
         sent = time.perf_counter()
         self.allreduce(sums.values)
         exposed_s += time.perf_counter() - sent
-        made = working.update(context.task, run, sums)
+        summary = working.update(context.task, run, sums)
         context.record_time(started, part.data_s, exposed_s)
         context.stop_if_requested(sums.stop_requests)
-        return Step(made, part.metrics, part.profile, changed=working.rows)
+        return Step(summary, part.metrics, part.profile, changed=working.rows)
 
     def changed_rows(self) -> TableRows | None:
         return self.context.run.changed_rows()
 
 
 class ShardedTableSteps(_LookupSteps):
-    """Each rank holds some rows of the tables, with their slots, and gets those that it needs from the others."""
+    """Steps with sharded embedding tables: each rank owns some rows and their optimizer state."""
 
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:
         super().__init__(algorithm, sync_batch_norm, context)
@@ -80,11 +80,11 @@ class ShardedTableSteps(_LookupSteps):
         context, run, started = self.context, self.context.run, time.perf_counter()
         asked = context.worker.read_ahead(epoch, index)
         assert asked is not None
-        begun = time.perf_counter()
+        lookup_started = time.perf_counter()
         lookup = self._look_up(asked)
         held = lookup.held.take(run.params)
         params = lookup.params(held)
-        exposed_s = time.perf_counter() - begun
+        exposed_s = time.perf_counter() - lookup_started
         sums = StepVector.empty(asked.layout, params.dtype)
         part = context.worker.gradient(params, epoch, index, sums, asked)
         sums.request_stop(context.stop_request is not None)
@@ -92,43 +92,43 @@ class ShardedTableSteps(_LookupSteps):
         total = lookup.sums(sums, self.allreduce)
         stop_requests = total.stop_requests
         exposed_s += time.perf_counter() - sent
-        made = lookup.held.update(context.task, run, total, held, self._norm(lookup.held))
+        summary = lookup.held.update(context.task, run, total, held, self._norm(lookup.held))
         context.record_time(started, part.data_s, exposed_s)
         context.stop_if_requested(stop_requests)
-        return Step(made, part.metrics, part.profile)
+        return Step(summary, part.metrics, part.profile)
 
     def evaluate(self, params: Array) -> Array:
-        """As `WorkerSteps.evaluate`. Ranks that have no rows left still serve theirs, until all are done."""
+        """Compute validation metrics. A rank that finishes early keeps serving lookups."""
         worker, task = self.context.worker, self.context.task
         assert task.tables is not None
 
         def outputs(x: Array) -> Array:
-            self._count(1)
+            self._count_active_ranks(1)
             asked = WorkingSet.of(task.model, self._shards.tables, [x])
-            return worker.threads.outputs(asked.model, self._looked_up(asked), asked.samples(x))
+            return worker.threads.outputs(asked.model, self._fetch_params(asked), asked.samples(x))
 
         sums = worker.evaluate(params, outputs).metrics
         nothing = WorkingSet(task.model, task.tables, np.empty(0, np.int64))
-        while self._count(0):
-            self._looked_up(nothing)
+        while self._count_active_ranks(0):
+            self._fetch_params(nothing)
         self.allreduce(sums)
         return sums
 
-    def _looked_up(self, asked: WorkingSet) -> Array:
+    def _fetch_params(self, asked: WorkingSet) -> Array:
         lookup = self._look_up(asked)
         return lookup.params(lookup.held.take(self.context.run.params))
 
     def _look_up(self, asked: WorkingSet) -> Lookup:
         return Lookup(self.context.comm, self._shards, self._held, asked)
 
-    def _count(self, own: int) -> int:
-        """Returns how many ranks have rows left to evaluate."""
+    def _count_active_ranks(self, own: int) -> int:
+        """Count the ranks that still have validation rows."""
         count = np.array([own])
         recursive_doubling_allreduce(self.context.comm, count)
         return int(count[0])
 
     def _norm(self, held: WorkingSet) -> Callable[[Array], float]:
-        """Returns what finds the norm of the whole gradient: rows count where they are held, all else on rank 0."""
+        """Build the global gradient norm function. Replicated parameters count on rank 0 only."""
 
         def length(mean: Array) -> float:
             parts = [held.entries(mean, np.arange(len(held.rows)))]

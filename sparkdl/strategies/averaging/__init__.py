@@ -1,4 +1,4 @@
-"""Local updates whose weights are averaged now and then."""
+"""Local SGD with periodic model averaging."""
 
 from sparkdl.strategies.averaging.strategy import ModelAveraging
 

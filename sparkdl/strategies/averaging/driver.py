@@ -1,4 +1,4 @@
-"""Model averaging through the driver: a round of local updates is one Spark job, which needs no barrier."""
+"""Model averaging through the driver, with one ordinary Spark job per round of local steps."""
 
 from __future__ import annotations
 
@@ -23,15 +23,19 @@ from sparkdl.train.update import learning_rate
 
 __all__ = ["OUTER_SLOTS", "RoundSteps", "Rounds", "outer_state"]
 
-OUTER_SLOTS = "outer/"  # names of the outer optimizer's slots in the mode's state
+OUTER_SLOTS = "outer/"  # key prefix of the outer optimizer's state in the strategy state
 
 
 @dataclass(frozen=True)
 class Rounds:
-    """How weights are averaged: after `period` updates, by `outer`.
+    """Configuration of the averaging rounds.
 
-    Before start_step a round has one update. average_slots: whether those of the local optimizers are averaged too, or
-    set to zero. timeout_s: how long a worker's part of a round may take.
+    Attributes:
+        period: Local steps per round.
+        outer: The optimizer applied to the averaged weights.
+        start_step: Rounds before this step consist of a single step.
+        average_slots: Whether the local optimizer states are averaged instead of reset.
+        timeout_s: Time limit for one worker's round.
     """
 
     period: int
@@ -42,7 +46,7 @@ class Rounds:
 
 
 def outer_state(outer: OuterOptimizer, run: Run, trainable: int) -> dict[str, Array]:
-    """The outer optimizer's slots, which live in run.strategy_state; made there if they are new."""
+    """Return the outer optimizer's state from `run.strategy_state`, initializing it if needed."""
     for name, slot in outer.init(run.params[:trainable]).items():
         run.strategy_state.setdefault(f"{OUTER_SLOTS}{name}", slot)
     return {n.removeprefix(OUTER_SLOTS): a for n, a in run.strategy_state.items() if n.startswith(OUTER_SLOTS)}
@@ -50,10 +54,7 @@ def outer_state(outer: OuterOptimizer, run: Run, trainable: int) -> dict[str, Ar
 
 @dataclass(frozen=True)
 class _RoundVector:
-    """What one round adds up over the workers: [`step`, a step vector | the optimizer's slots].
-
-    The step vector's sums are of what the weights have moved by, each worker's times its weight; so are the slots.
-    """
+    """The vector reduced after a round: weight changes and optimizer state, scaled by sample weight."""
 
     values: Array
     step: StepVector
@@ -61,26 +62,26 @@ class _RoundVector:
 
     @classmethod
     def over(cls, layout: Layout, names: list[str], values: Array) -> Self:
-        """names: of the slots, vectors over the trainable parameters."""
+        """Create views of `values` for the step vector and the optimizer state vectors in `names`."""
         head, m = StepVector.length(layout), layout.num_trainable
         step = StepVector.over(layout, values[:head])
         return cls(values, step, {n: values[head + i * m : head + (i + 1) * m] for i, n in enumerate(names)})
 
     @staticmethod
     def length(layout: Layout, names: list[str]) -> int:
-        """How many values there are."""
+        """Return the total length of the round vector."""
         return StepVector.length(layout) + len(names) * layout.num_trainable
 
 
 def _slot_names(run: Run) -> list[str]:
-    """Of the slots that can be averaged."""
+    """List the floating-point optimizer state vectors, which can be averaged."""
     return sorted(name for name, slot in run.opt_state.items() if slot.dtype.kind == "f")
 
 
 class RoundSteps(Steps):
-    """A step is a round: up to `period` updates by every worker, an average of weights, an outer update.
+    """Runs one round per call: up to `period` local steps, a weight average and an outer optimizer step.
 
-    A round ends with its epoch. One of a single update is a synchronous step where the optimizer is plain SGD.
+    A round never crosses an epoch boundary. With plain SGD, a one-step round equals a synchronous step.
     """
 
     def __init__(self, rounds: Rounds, loop: Loop, shards: Shards, backend: Backend, task: Remote[Task]) -> None:
@@ -101,7 +102,7 @@ class RoundSteps(Steps):
             params = stack.enter_context(self._backend.share(run.params))
             slots = {n: stack.enter_context(self._backend.share(a)) for n, a in sorted(run.opt_state.items())}
             state = {"run": run.counters(), "schedule": run.schedule_state}
-            fn = functools.partial(_measured_round, self._task, params, slots, state, epoch, index, count)
+            fn = functools.partial(_run_measured_round, self._task, params, slots, state, epoch, index, count)
             part = self._backend.tree_aggregate(self._shards, fn, Part.plus, self._depth, self._pace)
         run.note_job(part.usage, time.perf_counter() - started)
         with loop.span("update"):
@@ -114,15 +115,15 @@ class RoundSteps(Steps):
             part = self._backend.tree_aggregate(self._shards, fn, Part.plus, self._depth, self._evaluation_pace)
             return part.metrics
 
-    def _average(self, found: _RoundVector, count: int) -> StepSums:
-        """Update the run in place from sums over all workers, which made `count` updates each."""
-        rounds, run, sums = self._rounds, self._loop.run, found.step
+    def _average(self, reduced: _RoundVector, count: int) -> StepSums:
+        """Apply the reduced result of `count` local steps to the training state, in place."""
+        rounds, run, sums = self._rounds, self._loop.run, reduced.step
         weights, statistics = run.params[: sums.trainable], run.params[sums.trainable :]
         if sums.weight > 0:
             lr = learning_rate(self._loop.task, run)
             rounds.outer.step(weights, weights + sums.mean(), self._outer, lr, len(self._shards.handles))
             statistics += sums.mean(sums.buffers)
-            for name, slot in found.slots.items():
+            for name, slot in reduced.slots.items():
                 run.opt_state[name][...] = sums.mean(slot) if rounds.average_slots else 0
         if "t" in run.opt_state:
             run.opt_state["t"] += count if rounds.average_slots else 0
@@ -130,12 +131,12 @@ class RoundSteps(Steps):
         return StepSums(sums.loss, sums.weight, sums.rows, learning_rate(self._loop.task, run), 0.0)
 
 
-def _measured_round(*given: Any) -> Part:
-    """`_local_round`, with what it took."""
-    return Part.measured(given[-1].part, functools.partial(_local_round, *given))
+def _run_measured_round(*args: Any) -> Part:
+    """Run `_run_local_round` and record its resource usage."""
+    return Part.measured(args[-1].part, functools.partial(_run_local_round, *args))
 
 
-def _local_round(
+def _run_local_round(
     task: Remote[Task],
     params: Remote[Array],
     slots: Mapping[str, Remote[Array]],
@@ -145,7 +146,7 @@ def _local_round(
     count: int,
     handle: Handle,
 ) -> Part:
-    """`count` updates over one shard from the shared weights; a `_RoundVector` of them."""
+    """Run `count` local steps on one shard, starting from the broadcast weights."""
     own, worker = task.value, open_worker(task.value, handle)
     layout = own.model.layout
     run = Run(params.value.copy(), {name: shared.value.copy() for name, shared in slots.items()})
@@ -161,8 +162,8 @@ def _local_round(
             profile = part.profile
         elif part.profile is not None:
             profile.merge(part.profile)
-        made = apply_update(own, run, sums)
-        loss, weight, rows = loss + made.loss, weight + made.weight, rows + made.rows
+        summary = apply_update(own, run, sums)
+        loss, weight, rows = loss + summary.loss, weight + summary.weight, rows + summary.rows
     names = _slot_names(run)
     total = _RoundVector.over(layout, names, np.empty(_RoundVector.length(layout, names), run.params.dtype))
     total.step.set_figures(loss, weight, rows)

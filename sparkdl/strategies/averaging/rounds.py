@@ -1,4 +1,4 @@
-"""What the end of a round averages: all parameters, or, of large tables, the rows that have changed since the last."""
+"""Restriction of an averaging round to the embedding rows modified since the previous round."""
 
 from __future__ import annotations
 
@@ -18,10 +18,14 @@ __all__ = ["ChangedRows", "RoundWeights"]
 
 
 class RoundWeights(NamedTuple):
-    """Vectors over the same parameters, of which the first `trainable` are no buffers.
+    """The vectors that an averaging round updates, all in the same layout.
 
-    params: the worker's. shared: those of all after the last round, or the centre. outer, slots: what the outer
-    optimizer and the worker's own remember, with their counts of updates.
+    Attributes:
+        params: This worker's parameters.
+        shared: The global parameters after the last round, or the EASGD center.
+        outer: State of the outer optimizer.
+        slots: State of the local optimizer.
+        trainable: Number of leading entries that are trainable; buffers follow.
     """
 
     params: Array
@@ -31,59 +35,59 @@ class RoundWeights(NamedTuple):
     trainable: int
 
     def vectors(self) -> list[Array]:
-        """Returns all but the counts, which are no vectors over parameters."""
+        """List all per-parameter vectors, without the step counters."""
         slots = [slot for state in (self.outer, self.slots) for name, slot in state.items() if name != "t"]
         return [self.params, self.shared, *slots]
 
     @contextmanager
     def part(self, working: WorkingSet) -> Iterator[RoundWeights]:
-        """The same over some rows of large tables, and all else; what becomes of them is written back in the end."""
+        """Yield the vectors restricted to a working set, and write them back on exit."""
 
-        def taken(state: Mapping[str, Array]) -> dict[str, Array]:
+        def restrict(state: Mapping[str, Array]) -> dict[str, Array]:
             return {name: slot if name == "t" else working.take(slot) for name, slot in state.items()}
 
         params, shared, trainable = working.take(self.params), working.take(self.shared), working.layout.num_trainable
-        part = RoundWeights(params, shared, taken(self.outer), taken(self.slots), trainable)
+        part = RoundWeights(params, shared, restrict(self.outer), restrict(self.slots), trainable)
         yield part
         for own, whole in zip(part.vectors(), self.vectors(), strict=True):
             working.put(own, whole)
 
 
 class ChangedRows:
-    """The rows of large tables in which this worker's weights differ from those of the last round.
+    """Tracks the embedding rows that this worker modified since the last averaging round.
 
-    All others are the same everywhere. So a round sends and changes the rows that any worker has changed, which is what
-    a plain average of all would do. The momentum of an outer optimizer waits until a row changes again.
+    All other rows are equal on every worker, so averaging only the modified rows equals a full average. The outer
+    optimizer's momentum is applied lazily.
     """
 
     def __init__(self, model: Model, tables: LargeTables, params: Array, shared: Array) -> None:
-        self._none = WorkingSet(model, tables, np.empty(0, np.int64))
-        self._own = self._none.joined([_differing(model, tables, params, shared)])
+        self._empty = WorkingSet(model, tables, np.empty(0, np.int64))
+        self._own = self._empty.joined([_find_differing_rows(model, tables, params, shared)])
 
     def add(self, working: WorkingSet) -> None:
-        """Take in what an update has changed."""
+        """Record the rows that a step modified."""
         self._own = self._own.joined([working.rows])
 
     @property
     def rows(self) -> Array:
-        """Their numbers."""
+        """Global indices of the modified rows."""
         return self._own.rows
 
     def clear(self) -> None:
-        """The weights are those of all again."""
-        self._own = self._none
+        """Forget the modified rows after an averaging round."""
+        self._own = self._empty
 
     def of_all(self, comm: Transport) -> WorkingSet:
-        """Returns the rows that any rank has changed. All ranks call it together."""
-        return self._none.joined(allgatherv(comm, self._own.rows))
+        """Gather the union of all ranks' modified rows. Collective."""
+        return self._empty.joined(allgatherv(comm, self._own.rows))
 
 
-def _differing(model: Model, tables: LargeTables, a: Array, b: Array) -> Array:
-    """The rows of the tables in which two vectors of the model's parameters differ."""
-    ours, theirs, found = model.layout.views(a), model.layout.views(b), []
+def _find_differing_rows(model: Model, tables: LargeTables, a: Array, b: Array) -> Array:
+    """Find the embedding rows in which two parameter vectors differ."""
+    ours, theirs, indices = model.layout.views(a), model.layout.views(b), []
     for table, first in zip(tables.tables, tables.bounds, strict=False):
         differ = np.zeros(table.size, np.bool_)
         for name in table.names:
             differ |= (ours[name] != theirs[name]).reshape(table.size, -1).any(axis=1)
-        found.append(first + np.flatnonzero(differ))
-    return np.concatenate(found)
+        indices.append(first + np.flatnonzero(differ))
+    return np.concatenate(indices)

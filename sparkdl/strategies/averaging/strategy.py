@@ -1,7 +1,7 @@
-"""Local updates, and a round of averaging now and then: workers exchange weights, once in `period` updates.
+"""Local SGD: workers train independently and average their weights every `period` steps.
 
 McMahan et al. 2017 (arXiv:1602.05629), Stich 2019 (arXiv:1805.09767), Lin et al. 2020 (post-local SGD,
-arXiv:1808.07217); the outer rules and elastic averaging stand in `optim.outer`.
+arXiv:1808.07217); outer optimizers and elastic averaging are in `optim.outer`.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from sparkdl.distributed.reduce.reduction import (
     reducer_for,
     restore_memories,
 )
-from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, NATURAL
 from sparkdl.optim import Average, Elastic, OuterOptimizer
 from sparkdl.strategies.averaging.driver import Rounds, RoundSteps, outer_state
 from sparkdl.strategies.averaging.rounds import ChangedRows, RoundWeights
 from sparkdl.strategies.base import Strategy
+from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.strategies.tree_aggregate import DRIVER_BYTES_PER_S, STAGE_S
 from sparkdl.train import Loop, Part, Step, StepSums, StepVector, apply_update
@@ -44,21 +44,25 @@ __all__ = ["ModelAveraging"]
 
 @dataclass(frozen=True)
 class ModelAveraging(PeerStrategy):
-    """Every worker updates weights of its own; after `period` updates, a round, all weights are averaged.
+    """Train a local model on each worker and average the weights periodically (local SGD).
 
-    Each worker's weigh as much as the samples that it has trained on in the round: with period 1 and plain SGD it is
-    synchronous SGD. The result, what is validated and what is saved is that average at any moment.
+    Each worker is weighted by the samples that it processed in the round, so period 1 with plain SGD equals synchronous
+    SGD. Validation, checkpoints and the final model use the average.
 
-    period: local updates in a round. outer: how the average gives the next weights; average (local SGD), slowmo, bmuf,
-    diloco.
-    elastic: in place of outer, workers keep weights of their own, tied to a centre (EASGD; EAMSGD with momentum SGD).
-    start_step: updates that are synchronous before the first local one (post-local SGD). optimizer_state: after a round
-    each worker keeps the slots of its optimizer, or they are averaged, or reset. statistics: those of BatchNorm are
-    averaged, or kept by each. compressor: of what the weights have moved by, unless elastic.
+    Args:
+        period: Local steps between two averages.
+        outer: Optimizer applied to the average: plain averaging, SlowMo, BMUF or DiLoCo.
+        elastic: Use elastic averaging (EASGD, or EAMSGD with momentum) instead of `outer`.
+        optimizer_state: Whether each worker's optimizer state is kept, averaged or reset after a round.
+        statistics: Whether batch normalization statistics are averaged or kept per worker.
+        start_step: Number of synchronous steps before local training starts (post-local SGD).
+        compressor: Compressor for the weight changes. Not used with `elastic`.
+        algorithm: Allreduce algorithm, as in `AllReduce`.
+        through: "peers" averages by allreduce. "driver" runs each round as one Spark job, which needs no concurrent
+            task slots and relies on Spark's retries; `optimizer_state` must then be "average" or "reset".
 
-    through: "peers" average among themselves, in one barrier stage. "driver" makes a round one Spark job, whose weights
-    are added up in a tree: it needs no slots at the same time, and Spark's own retries are its fault tolerance. Workers
-    hold nothing between rounds, so that optimizer_state is "average" or "reset".
+    Raises:
+        ConfigError: If two options are incompatible.
     """
 
     period: int = field(default=8, metadata=COUNT)
@@ -74,32 +78,17 @@ class ModelAveraging(PeerStrategy):
     def __post_init__(self) -> None:
         super().__post_init__()
         check_algorithm(self.algorithm)
-        for name, known in (
-            ("optimizer_state", ("keep", "average", "reset")),
-            ("statistics", ("average", "keep")),
-            ("through", ("peers", "driver")),
-        ):
-            if getattr(self, name) not in known:
-                raise InvalidValueError(f"{name} must be one of {', '.join(known)}; got {getattr(self, name)!r}.")
-        if self.through == "driver":
-            kept = [n for n in ("optimizer_state", "statistics") if getattr(self, n) == "keep"]
-            kept += ["elastic"] if self.elastic is not None else []
-            kept += ["compressor"] if self.compressor != Uncompressed() else []
-            if kept:
-                raise InvalidValueError(
-                    f'{kept[0]}: between the rounds of through = "driver" workers hold nothing. Take "average" or '
-                    '"reset", no elastic and no compressor; or through = "peers".'
-                )
+        check_compatibility(self)
 
     def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
-        """As `Strategy.plan`; rounds through the driver need no slots at the same time."""
+        """Resolve the worker count. Averaging through the driver works with any number of task slots."""
         if self.through == "driver":
             return self, workers
         check_hosts(self.algorithm, slots)
         return super().plan(workers, slots)
 
     def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
-        """As `Strategy.train`."""
+        """Train with direct or driver-side averaging, depending on `through`. See `Strategy.train`."""
         if self.through == "peers":
             super().train(loop, shards, backend)
             return
@@ -109,11 +98,11 @@ class ModelAveraging(PeerStrategy):
             loop.fit(RoundSteps(rounds, loop, shards, backend, task))
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
-        """As `PeerStrategy.steps`."""
+        """Create the local SGD step implementation for one rank."""
         return _AveragingSteps(self, context)
 
     def simulated(self, workers: int) -> simulate.SimulatedMode:
-        """As `Strategy.simulated`, after `start_step`."""
+        """Describe the phase after `start_step` to the performance simulator."""
         if self.through == "driver":
             return simulate.SimulatedThroughDriver(STAGE_S, DRIVER_BYTES_PER_S, self.period, slots=True)
         averaged = self.optimizer_state == "average"
@@ -121,7 +110,7 @@ class ModelAveraging(PeerStrategy):
 
 
 class _AveragingSteps(WorkerSteps):
-    """`shared` are the weights of all after the last round, or the centre; `weight` that of the samples since then."""
+    """Local SGD on one rank. `_shared` holds the last average, and `_weight` the sample weight since then."""
 
     def __init__(self, strategy: ModelAveraging, context: WorkerContext) -> None:
         super().__init__(context)
@@ -139,7 +128,7 @@ class _AveragingSteps(WorkerSteps):
         self._weight = np.zeros(1)
         self._rounds, self._rounds_made, self._distance = 0, False, 0.0
         if not context.restore_own(self._own_arrays()) and strategy.elastic is None:
-            self._shared[...] = run.params  # the number of ranks has changed: all go on from the average
+            self._shared[...] = run.params  # the number of ranks has changed: restart from the average
         self._changed: ChangedRows | None = None
         if context.task.tables is not None and strategy.elastic is None and self._compressed is None:
             self._changed = ChangedRows(context.task.model, context.task.tables, run.params, self._shared)
@@ -152,19 +141,19 @@ class _AveragingSteps(WorkerSteps):
         changed: Array | None = None
         if run.step < self._strategy.start_step:
             part = context.worker.gradient(run.params, epoch, index, self._sums)
-            made, stop_requests, exposed_s = self._update_together()
+            summary, stop_requests, exposed_s = self._step_synchronously()
         else:
-            part, made = self._update_alone(epoch, index)
+            part, summary = self._step_locally(epoch, index)
             stop_requests, exposed_s = self._end_round()
             changed = None if self._changed is None else self._changed.rows
         context.record_time(started, part.data_s, exposed_s)
         context.stop_if_requested(stop_requests)
-        return Step(made, part.metrics, part.profile, changed=changed)
+        return Step(summary, part.metrics, part.profile, changed=changed)
 
     def parameters(self) -> Array:
-        """The centre, or the average of the workers as the end of a round at this moment would have it."""
+        """Compute the current weighted average of all workers, or return the EASGD center."""
         result: Array = self._shared.copy()
-        share, _ = self._share()
+        share, _ = self._reduce_sample_weight()
         with self._round(result) as now:
             mean = (now.params - now.shared) * share
             self.allreduce(mean)
@@ -179,53 +168,56 @@ class _AveragingSteps(WorkerSteps):
         return {**self._own_arrays(), **({} if self._compressed is None else named_memories(self._compressed.memories))}
 
     def figures(self) -> dict[str, Any]:
-        found = super().figures() | {"rounds": self._rounds, "distance": self._distance}
+        record = super().figures() | {"rounds": self._rounds, "distance": self._distance}
+        record["meetings"] = self._rounds  # the history key of the first release
         self._rounds = 0
-        return found | ({} if self._compressed is None else self._compressed.figures())
+        return record | ({} if self._compressed is None else self._compressed.figures())
 
     def _own_arrays(self) -> dict[str, Array]:
-        """What this rank holds, but for the memory of its compressor."""
+        """Return this rank's parameters, sample weight and optimizer state by name."""
         slots = {f"opt/{name}": slot for name, slot in self.context.run.opt_state.items()}
         return {"params": self.context.run.params, "gained": self._weight, **slots}
 
-    def _update_together(self) -> tuple[StepSums, float, float]:
-        """A synchronous update; with the stop requests and the seconds spent on other ranks."""
+    def _step_synchronously(self) -> tuple[StepSums, float, float]:
+        """Take a synchronous step; return its summary, stop requests and communication time."""
         context, sums, started = self.context, self._sums, time.perf_counter()
         sums.request_stop(context.stop_request is not None)
         self.allreduce(sums.values)
         exposed_s = time.perf_counter() - started
-        made = apply_update(context.task, context.run, sums)
+        summary = apply_update(context.task, context.run, sums)
         self._shared[...] = context.run.params
-        return made, sums.stop_requests, exposed_s
+        return summary, sums.stop_requests, exposed_s
 
-    def _update_alone(self, epoch: int, index: int) -> tuple[Part, StepSums]:
-        """An update of this rank's weights; of large tables it changes the rows that it looks up."""
+    def _step_locally(self, epoch: int, index: int) -> tuple[Part, StepSums]:
+        """Take a local step, with sparse embedding updates where they apply."""
         context, run, sums = self.context, self.context.run, self._sums
         working = None if self._changed is None else context.worker.read_ahead(epoch, index)
         if self._changed is None or working is None:
             part = context.worker.gradient(run.params, epoch, index, sums)
             self._weight += sums.weight
-            made = apply_update(context.task, run, sums)
+            summary = apply_update(context.task, run, sums)
         else:
             params, sums = working.take(run.params), StepVector.empty(working.layout, run.params.dtype)
             part = context.worker.gradient(params, epoch, index, sums, working)
             self._weight += sums.weight
-            made = working.update(context.task, run, sums, params)
+            summary = working.update(context.task, run, sums, params)
             self._changed.add(working)
-        return part, made._replace(rows=context.task.rows_of(index))
+        return part, summary._replace(rows=context.task.rows_of(index))
 
     def _end_round(self) -> tuple[float, float]:
-        """Average the weights where a round is over; as the last two of `_update_together`."""
+        """Average the weights if a round is complete; return stop requests and communication time."""
         if self.context.run.step % self._strategy.period:
             return 0.0, 0.0
         started = time.perf_counter()
-        share, stop_requests = self._share()
+        share, stop_requests = self._reduce_sample_weight()
         with self._round(self._shared) as weights:
             self._average(weights, share)
         if self._changed is not None:
             self._changed.clear()
             if self._strategy.optimizer_state == "reset" and not self._rounds_made:
-                self._settle_slots(self.context.run.opt_state, share)  # rows that synchronous updates have changed
+                self._merge_optimizer_state(
+                    self.context.run.opt_state, share
+                )  # rows that synchronous updates have changed
                 self.context.run.note_changed(None)
             self._rounds_made = True
         self._weight.fill(0)
@@ -234,10 +226,7 @@ class _AveragingSteps(WorkerSteps):
 
     @contextmanager
     def _round(self, shared: Array) -> Iterator[RoundWeights]:
-        """What a round averages, which changes in place; `shared` as in `RoundWeights`. All ranks call it together.
-
-        The run learns which rows that are: the state of all changes in them, whichever rank has changed its own.
-        """
+        """Yield the vectors to average in place, restricted to the rows any rank modified. Collective."""
         run = self.context.run
         slots = {} if self._strategy.optimizer_state == "keep" else run.opt_state
         whole = RoundWeights(run.params, shared, self._outer, slots, self._m)
@@ -249,8 +238,8 @@ class _AveragingSteps(WorkerSteps):
         with whole.part(working) as part:
             yield part
 
-    def _share(self) -> tuple[float, float]:
-        """This rank's share of all weight since the last round, and the stop requests."""
+    def _reduce_sample_weight(self) -> tuple[float, float]:
+        """Return this rank's fraction of the round's sample weight, and the number of stop requests."""
         figures = np.array([self._weight[0], self.context.stop_request is not None])
         self.allreduce(figures)
         total, stop_requests = figures.tolist()
@@ -260,34 +249,34 @@ class _AveragingSteps(WorkerSteps):
         """Average the weights of all workers, in place."""
         strategy, m = self._strategy, weights.trainable
         params, shared = weights.params, weights.shared
-        moved = params - shared
-        self._distance = float(np.linalg.norm(moved[:m]))
-        moved *= share
+        delta = params - shared
+        self._distance = float(np.linalg.norm(delta[:m]))
+        delta *= share
         if strategy.elastic is not None:
             pull = strategy.elastic.pull(params[:m], shared[:m], self.context.comm.size)
             self.allreduce(pull)
             shared[:m] += pull
-            self.allreduce(moved[m:])
+            self.allreduce(delta[m:])
         else:
-            self._add_up(moved)
-            moved[:m] += shared[:m]
+            self._reduce_delta(delta)
+            delta[:m] += shared[:m]
             lr = learning_rate(self.context.task, self.context.run)
-            strategy.outer.step(shared[:m], moved[:m], dict(weights.outer), lr, self.context.comm.size)
+            strategy.outer.step(shared[:m], delta[:m], dict(weights.outer), lr, self.context.comm.size)
             params[:m] = shared[:m]
-        shared[m:] += moved[m:]
+        shared[m:] += delta[m:]
         if strategy.statistics == "average":
             params[m:] = shared[m:]
-        self._settle_slots(weights.slots, share)
+        self._merge_optimizer_state(weights.slots, share)
 
-    def _add_up(self, moved: Array) -> None:
+    def _reduce_delta(self, delta: Array) -> None:
         if self._compressed is None:
-            self.allreduce(moved)
+            self.allreduce(delta)
         else:
-            self._compressed.add_up(moved[: self._m], self.context.run.step)
-            self.allreduce(moved[self._m :])
+            self._compressed.add_up(delta[: self._m], self.context.run.step)
+            self.allreduce(delta[self._m :])
 
-    def _settle_slots(self, slots: Mapping[str, Array], share: float) -> None:
-        """Reset those of the optimizer, or average them; there are none where each worker keeps its own."""
+    def _merge_optimizer_state(self, slots: Mapping[str, Array], share: float) -> None:
+        """Reset or average the local optimizer state, in place."""
         if self._strategy.optimizer_state == "reset":
             for slot in slots.values():
                 slot.fill(0)

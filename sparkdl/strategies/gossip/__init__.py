@@ -1,4 +1,4 @@
-"""Weights mixed with those of a few neighbours."""
+"""Decentralized training, in which workers average their weights with a few neighbors."""
 
 from sparkdl.strategies.gossip.strategy import Gossip
 

@@ -1,4 +1,4 @@
-"""Gossip without rounds: even ranks ask, odd ones answer from a thread of their own while they train."""
+"""Asynchronous gossip (AD-PSGD): even ranks start exchanges, and odd ranks respond from a background thread."""
 
 from __future__ import annotations
 
@@ -22,10 +22,7 @@ __all__ = ["PairwiseSteps"]
 
 
 class PairwiseSteps(AsyncSteps):
-    """The gradient is taken at a copy of the weights; the update goes to what they have become meanwhile.
-
-    Active ranks, the even ones, ask; passive ones answer.
-    """
+    """AD-PSGD on one rank: compute the gradient at a snapshot and apply it to the current weights."""
 
     def __init__(self, period: int, pairs: Bipartite, context: WorkerContext) -> None:
         super().__init__(context)
@@ -36,14 +33,14 @@ class PairwiseSteps(AsyncSteps):
         self._lock = threading.Lock()
         self._updates = self._sent = 0
         self._active, self._passive = pairs.active(rank), list(pairs.peers(rank, size))
-        context.restore_own(self.own_state())  # or all begin at the mean, which run.params is
+        context.restore_own(self.own_state())  # otherwise start from the mean in run.params
         self._pair_comm: Metered | None = None
         self._answering: Service | None = None
         if size > 1:
             peers = tuple(self._passive) if self._active else ()
             self._pair_comm = Metered(context.new_group("pairs", [Endpoint(rank, size, peers)])[0])
         if self._pair_comm is not None and not self._active:
-            self._answering = Service(self._answer, self._pair_comm, "answers")
+            self._answering = Service(self._serve_requests, self._pair_comm, "answers")
 
     def allreduce(self, vec: Array) -> None:
         self._reducer.allreduce(vec)
@@ -54,15 +51,15 @@ class PairwiseSteps(AsyncSteps):
             params = context.run.params.copy()
         part = context.worker.gradient(params, epoch, index, self._sums)
         with self._lock:
-            made = apply_update(context.task, context.run, self._sums)
+            summary = apply_update(context.task, context.run, self._sums)
         self._updates += 1
         exposed_s = self._average_with_peer() if self._updates % self._period == 0 else 0.0
         context.record_time(started, part.data_s, exposed_s)
-        return part, made
+        return part, summary
 
     def parameters(self) -> Array:
         """The mean of all workers' weights."""
-        mean: Array = self.context.run.params.copy()  # no rank asks while all of them are here
+        mean: Array = self.context.run.params.copy()  # no exchange runs during a collective
         self.allreduce(mean)
         mean /= self.context.comm.size
         return mean
@@ -78,9 +75,9 @@ class PairwiseSteps(AsyncSteps):
     def figures(self) -> dict[str, Any]:
         distance = consensus_distance(self.context.comm, self.context.run.params)
         sent = 0 if self._pair_comm is None else self._pair_comm.sent_bytes
-        found = super().figures() | {"consensus_distance": distance, "sent_mb": (sent - self._sent) / 1e6}
+        metrics = super().figures() | {"consensus_distance": distance, "sent_mb": (sent - self._sent) / 1e6}
         self._sent = sent
-        return found
+        return metrics
 
     def close(self, error: BaseException | None = None) -> None:
         if self._pair_comm is not None and error is not None:
@@ -94,7 +91,7 @@ class PairwiseSteps(AsyncSteps):
         super().close(error)
 
     def _average_with_peer(self) -> float:
-        """Average with a passive rank drawn at random; the seconds that took."""
+        """Average the weights with a random passive rank and return the elapsed seconds."""
         if not self._active or not self._passive or self._pair_comm is None:
             return 0.0
         started, turn = time.perf_counter(), self._updates // self._period
@@ -103,12 +100,12 @@ class PairwiseSteps(AsyncSteps):
         ask(self._pair_comm, passive, self.context.run.params, self._lock)
         return time.perf_counter() - started
 
-    def _answer(self, t: Transport) -> None:
-        """Answer active ranks until all of them have left."""
+    def _serve_requests(self, t: Transport) -> None:
+        """Respond to averaging requests until all active ranks have disconnected."""
         present = list(self._passive)
         while present:
             rank = t.wait_any(present)
             assert rank is not None
             present.remove(rank)
             if answer(t, rank, self.context.run.params, self._lock):
-                present.append(rank)  # the one just served comes last
+                present.append(rank)  # round-robin for fairness

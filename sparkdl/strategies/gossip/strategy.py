@@ -1,4 +1,4 @@
-"""Decentralised training: every worker has weights of its own and mixes them with a few neighbours after each update.
+"""Decentralized training: each worker keeps a local model and averages it with a few neighbors.
 
 Lian et al. 2017 (D-PSGD, arXiv:1705.09056), Assran et al. 2019 (stochastic gradient push, arXiv:1811.10792), Koloskova
 et al. 2019 (compressed: CHOCO, arXiv:1902.00340).
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
-from dataclasses import MISSING, dataclass, field
+from dataclasses import dataclass, field
 from typing import Any, Literal
 
 import numpy as np
@@ -31,9 +31,9 @@ from sparkdl.comm.transport.metered import Metered
 from sparkdl.distributed.context import BY_RANK, WorkerContext, WorkerSteps
 from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.distributed.reduce.reduction import named_memories, reducer_for, restore_memories
-from sparkdl.errors import ConfigError, InvalidValueError
+from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, NATURAL, Interval
-from sparkdl.nn.layer import kind_of
+from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.strategies.gossip.asynchronous import PairwiseSteps
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.train import Run, Step, StepVector, Task, apply_update
@@ -45,24 +45,27 @@ LOOK_AHEAD = 64  # steps of a changing topology that are checked before the laun
 
 @dataclass(frozen=True)
 class Gossip(PeerStrategy):
-    """After every `period` local updates each worker replaces its weights by an average over its neighbours.
+    """Average each worker's weights with its neighbors in a communication graph (decentralized SGD).
 
-    topology: who the neighbours are (`comm.gossip`). order: "adapt_then_combine" updates, then mixes;
-    "combine_then_adapt" takes the gradient, mixes, then updates: communication does not need the gradient. push_sum:
-    for graphs in which a worker does not receive as much as it sends, an error names those. compressor: changes travel
-    compressed, by public copies that neighbours follow, `rate` of the way (static topologies). The optimizer's slots
-    stay with their worker.
+    The trained model is the mean over all workers. Optimizer state stays local. The history records
+    `consensus_distance`, the root mean square distance of the workers from their mean. After a failure, surviving
+    workers keep their weights and a replacement starts from their mean; if the worker count changes, all workers do.
 
-    asynchronous: after `period` local updates an even rank exchanges weights with an odd one, drawn at random with
-    `seed`, and both go on from the average; no worker waits for the others (Lian et al. 2018, AD-PSGD,
-    arXiv:1710.06952). A queue assigns the minibatches of an epoch to free workers. topology, order, push_sum
-    and compressor have no effect.
+    Args:
+        topology: The communication graph, from `sparkdl.comm.gossip`.
+        order: "adapt_then_combine" applies the update before mixing. "combine_then_adapt" mixes between computing the
+            gradient and applying it.
+        push_sum: Use stochastic gradient push, which unbalanced directed graphs require.
+        period: Local steps between two exchanges.
+        compressor: Compressor for weight changes (CHOCO-SGD). Requires a static topology.
+        rate: Consensus step size of compressed gossip.
+        listen: Steps between checks for a stop request.
+        asynchronous: Average random pairs of workers without synchronization (AD-PSGD; Lian et al. 2018,
+            arXiv:1710.06952). A work queue assigns minibatches to idle workers.
+        seed: Seed for choosing the asynchronous pairs.
 
-    When a worker is lost, the others go on from their own weights, and its replacement from their mean; so do all where
-    the number of workers changes.
-
-    The result is the mean of all workers' weights. The history has the consensus distance, the root mean square over
-    the workers of |x_i - mean|. A request to stop takes effect within `listen` updates.
+    Raises:
+        ConfigError: If two options are incompatible.
     """
 
     topology: Topology = field(default_factory=OnePeerExponential)
@@ -77,22 +80,10 @@ class Gossip(PeerStrategy):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        known = ("adapt_then_combine", "combine_then_adapt")
-        if self.order not in known:
-            raise InvalidValueError(f"order must be one of {', '.join(known)}; got {self.order!r}.")
-        if self.compressor != Uncompressed() and (self.push_sum or not self.topology.static):
-            raise ConfigError(
-                "Gossip with a compressor needs neighbours that stay the same, and no push_sum; got topology "
-                f"{kind_of(type(self.topology))}, push_sum = {str(self.push_sum).lower()}. Set strategy.topology to "
-                '"exponential", "ring", "torus", "star" or "full"; in Python that is Gossip(topology=Exponential()).'
-            )
-
-        rounds = [n for n in ("topology", "order", "push_sum", "compressor") if getattr(self, n) != _default(n)]
-        if self.asynchronous and rounds:
-            raise InvalidValueError(f"asynchronous gossip has no {rounds[0]}: pairs are drawn at random. Leave it out.")
+        check_compatibility(self)
 
     def check(self, task: Task, workers: int) -> None:
-        """Errors: ConfigError for a graph that does not suit the number of workers."""
+        """Raise ConfigError if the topology is invalid for this number of workers."""
         if self.asynchronous:
             return
         steps = range(1 if self.topology.static else LOOK_AHEAD)
@@ -102,13 +93,13 @@ class Gossip(PeerStrategy):
             raise ConfigError(f"strategy.topology: {e}") from e
 
     def simulated(self, workers: int) -> simulate.SimulatedMode:
-        """As `Strategy.simulated`."""
+        """Describe gossip to the performance simulator. See `Strategy.simulated`."""
         if self.asynchronous:
             return simulate.SimulatedAsyncGossip(Bipartite(self.seed), self.period)
         return simulate.SimulatedGossip(self.topology, self.period, self.compressor, self.listen)
 
     def recover(self, run: Run, survivors: SurvivorStates) -> bool:
-        """The others keep their weights; the replacement of the lost one begins at their mean."""
+        """Keep the survivors' weights after a failure, and start the replacement worker from their mean."""
         survivors.count(run)
         for name in survivors.names():
             run.strategy_state[f"{BY_RANK}{name}"] = survivors.rows(name)
@@ -116,7 +107,7 @@ class Gossip(PeerStrategy):
         return True
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
-        """As `PeerStrategy.steps`."""
+        """Create the synchronous or asynchronous gossip step implementation for one rank."""
         return (
             PairwiseSteps(self.period, Bipartite(self.seed), context)
             if self.asynchronous
@@ -124,14 +115,8 @@ class Gossip(PeerStrategy):
         )
 
 
-def _default(name: str) -> Any:
-    """What a field of Gossip is unless it is given."""
-    found = Gossip.__dataclass_fields__[name]
-    return found.default if found.default_factory is MISSING else found.default_factory()
-
-
 class _GossipSteps(WorkerSteps):
-    """With push-sum run.params are z = x / w, at which the gradient is taken; the update moves x."""
+    """Synchronous gossip on one rank. With push-sum, `run.params` holds the de-biased weights z = x / w."""
 
     def __init__(self, strategy: Gossip, context: WorkerContext) -> None:
         super().__init__(context)
@@ -146,7 +131,7 @@ class _GossipSteps(WorkerSteps):
             segments = layout.trainable_segments
             self._memory = compressed_mix_init(strategy.compressor, run.params, segments)
         self._sent = 0
-        if context.restore_own(self._own_arrays()):  # or all begin at the mean, which run.params is
+        if context.restore_own(self._own_arrays()):  # otherwise start from the mean in run.params
             restore_memories([self._memory], context)
 
     def allreduce(self, vec: Array) -> None:
@@ -161,20 +146,20 @@ class _GossipSteps(WorkerSteps):
             exposed_s += self._mix()
         if strategy.push_sum:
             run.params *= float(self._weight[0])  # x = w z
-        made = apply_update(context.task, run, self._sums)
+        summary = apply_update(context.task, run, self._sums)
         if strategy.push_sum:
             run.params /= float(self._weight[0])
         if due and strategy.order == "adapt_then_combine":
             exposed_s += self._mix()
         if run.step % strategy.listen == 0:
-            asked = time.perf_counter()
+            wait_started = time.perf_counter()
             self.agree()
-            exposed_s += time.perf_counter() - asked
+            exposed_s += time.perf_counter() - wait_started
         context.record_time(started, part.data_s, exposed_s)
-        return Step(made._replace(rows=context.task.rows_of(index)), part.metrics, part.profile)
+        return Step(summary._replace(rows=context.task.rows_of(index)), part.metrics, part.profile)
 
     def parameters(self) -> Array:
-        """The mean of all workers' weights; with push-sum, of their x = w z."""
+        """Compute the mean of all workers' weights, scaled by their push-sum weights."""
         mean: Array = self.context.run.params * float(self._weight[0])
         self.allreduce(mean)
         mean /= self.context.comm.size
@@ -192,12 +177,12 @@ class _GossipSteps(WorkerSteps):
         return super().figures() | {"consensus_distance": distance, "sent_mb": sent / 1e6}
 
     def _own_arrays(self) -> dict[str, Array]:
-        """What this rank holds, but for the memory of its compressor."""
+        """Return this rank's parameters, push-sum weight and optimizer state by name."""
         slots = {f"opt/{name}": slot for name, slot in self.context.run.opt_state.items()}
         return {"params": self.context.run.params, "weight": self._weight, **slots}
 
     def _mix(self) -> float:
-        """Mix this rank's weights with its neighbours', in place; the seconds it took."""
+        """Average this rank's weights with its neighbors in place, and return the elapsed seconds."""
         strategy, run, started = self._strategy, self.context.run, time.perf_counter()
         turn = run.step // strategy.period  # the same on all ranks, before an update as after it
         if strategy.push_sum:

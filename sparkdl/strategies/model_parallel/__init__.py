@@ -1,4 +1,4 @@
-"""Model parallelism: a grid of replicas, stages of a pipeline, and slices of layers."""
+"""Pipeline and tensor parallelism on a grid of data-parallel replicas."""
 
 from sparkdl.strategies.model_parallel.strategy import ModelParallel
 

@@ -1,7 +1,7 @@
-"""Passes of a pipeline that is not drained after each minibatch (PipeDream: Harlap et al. 2018, arXiv:1806.03377).
+"""An asynchronous pipeline with weight stashing (PipeDream; Harlap et al. 2018, arXiv:1806.03377).
 
-A stage that waits for the gradient of a minibatch takes the next ones forward meanwhile. So these see weights that lack
-the last updates. Their backward passes take the same weights again, which the stage has kept.
+While a stage waits for the gradient of one minibatch, it runs the next minibatches forward on slightly stale weights.
+It stashes those weights and reuses them in the backward pass.
 """
 
 from __future__ import annotations
@@ -19,114 +19,114 @@ from sparkdl.strategies.model_parallel.schedule import Work
 
 __all__ = ["AsynchronousPasses"]
 
-FIGURES = ExpectedArray((3,), np.dtype(np.float64))  # loss, weight and rows of a minibatch: they follow its gradients
-IS_LAST = ExpectedArray((1,), np.dtype(np.uint8))  # whether the pipeline is drained after a minibatch: goes ahead of it
+TOTALS = ExpectedArray((3,), np.dtype(np.float64))  # loss, weight and row count, sent after the gradients
+IS_LAST = ExpectedArray((1,), np.dtype(np.uint8))  # sent before a minibatch: whether the pipeline drains after it
 
 
 @dataclass
-class _UnderWay:
-    """A minibatch of which this stage expects, or has had, messages: how many microbatches went forward, and back."""
+class _InFlight:
+    """An in-flight minibatch, with the number of microbatches that have run forward and backward."""
 
     index: int
     passes: UpdatePasses
-    is_last: Future[list[Array]] | None  # None where the net begins
-    figures: Future[list[Array]] | None  # None where it ends
-    begun: bool = False
+    is_last: Future[list[Array]] | None  # None on the first stage
+    totals: Future[list[Array]] | None  # None on the last stage
+    started: bool = False
     forward: int = 0
     back: int = 0
 
 
 class AsynchronousPasses:
-    """Gives a stage the gradient of one minibatch after the other, while the next ones are under way.
+    """Produces one minibatch gradient at a time while later minibatches are in flight.
 
-    Stage s of S takes S - 1 - s microbatches forward before it waits for a gradient. Minibatch i sees the weights after
-    update i - `late`, or those with which the pipeline began to fill. It is drained at the end of an epoch, before all
-    ranks report their state, and when the run is to stop.
+    Stage s of S runs S - 1 - s microbatches ahead before it waits for a gradient. Minibatch i uses the weights after
+    step i - staleness, or the weights from when the pipeline started to fill. The pipeline drains at the end of an
+    epoch, before a checkpoint and on a stop request.
     """
 
     def __init__(self, stage: StagePasses, grad: Array, recompute: bool) -> None:
         self._stage, self._grad, self._recompute = stage, grad, recompute
         self._ahead = stage.division.grid.pipeline - 1 - stage.place.stage
-        self._late = stage.division.updates_late(stage.place.stage)
-        self._kept = deque[Array](maxlen=self._late)  # the weights before each of the last updates
-        self._under_way = deque[_UnderWay]()
+        self._staleness = stage.division.updates_late(stage.place.stage)
+        self._stash = deque[Array](maxlen=self._staleness)  # the weights before each of the last updates
+        self._in_flight = deque[_InFlight]()
         self._first = self._last = 0  # minibatches of the epoch between which the pipeline is not drained
 
     def run(self, epoch: int, index: int) -> UpdatePasses:
-        """Makes passes until the gradient of minibatch `index` is complete, and all stages know its figures."""
-        if not self._under_way:
-            self._first, self._last = index, self._drained_after(index)
-            self._expect(epoch, index)
-        found = self._under_way[0]
-        with np.errstate(all="ignore"):  # what is not finite is judged once, after the reduction
-            while not found.begun or found.back < found.passes.microbatches:
-                self._go_forward(epoch, index)
-                if found.passes.microbatches:
-                    found.passes.params = self._weights(found.index, index)
-                    found.passes.backward(Work("backward", found.back))
-                    found.back += 1
-        if not found.passes.microbatches:
+        """Run passes until the gradient and the loss of minibatch `index` are complete."""
+        if not self._in_flight:
+            self._first, self._last = index, self._find_drain_step(index)
+            self._post_receives(epoch, index)
+        oldest = self._in_flight[0]
+        with np.errstate(all="ignore"):  # non-finite values are checked once, after the reduction
+            while not oldest.started or oldest.back < oldest.passes.microbatches:
+                self._fill_pipeline(epoch, index)
+                if oldest.passes.microbatches:
+                    oldest.passes.params = self._weights(oldest.index, index)
+                    oldest.passes.backward(Work("backward", oldest.back))
+                    oldest.back += 1
+        if not oldest.passes.microbatches:
             self._grad[...] = 0
-        self._pass_figures(found)
-        self._under_way.popleft()
-        if not self._under_way:
+        self._relay_loss(oldest)
+        self._in_flight.popleft()
+        if not self._in_flight:
             self._stage.flush()
-        self._keep()
-        return found.passes
+        self._stash_weights()
+        return oldest.passes
 
     @property
     def drained(self) -> bool:
-        """Whether nothing is under way, in any stage."""
-        return not self._under_way
+        """Whether no minibatch is in flight."""
+        return not self._in_flight
 
     def drain(self, index: int) -> None:
-        """Lets the pipeline drain soon after update `index`. All first stages call it together.
+        """Schedule the pipeline to drain soon after step `index`. Collective over the first stages.
 
-        The last minibatch is the first that none of them can have begun yet. They tell the other stages ahead of it.
+        The last minibatch is the earliest one that no first stage can have started.
         """
-        self._last = min(self._last, index + self._late + 1)
+        self._last = min(self._last, index + self._staleness + 1)
 
-    def _go_forward(self, epoch: int, index: int) -> None:
-        """Takes microbatches forward, until one more than there are stages after this one are under way."""
-        while sum(each.forward - each.back for each in self._under_way) <= self._ahead:
-            rest = (each for each in self._under_way if not each.begun or each.forward < each.passes.microbatches)
+    def _fill_pipeline(self, epoch: int, index: int) -> None:
+        """Run microbatches forward until the downstream stages are full."""
+        while sum(each.forward - each.back for each in self._in_flight) <= self._ahead:
+            rest = (each for each in self._in_flight if not each.started or each.forward < each.passes.microbatches)
             batch = next(rest, None)
-            if batch is None or batch.index > index + self._late:
+            if batch is None or batch.index > index + self._staleness:
                 return
-            if not batch.begun:
+            if not batch.started:
                 self._begin(epoch, batch)
             if batch.forward < batch.passes.microbatches:
                 batch.passes.params = self._weights(batch.index, index)
                 batch.passes.forward(Work("forward", batch.forward), soon=self._ahead == 0)
                 batch.forward += 1
 
-    def _begin(self, epoch: int, batch: _UnderWay) -> None:
-        """Hears, and tells the next stage, whether another minibatch follows; then its messages may come."""
-        batch.begun, links = True, self._stage.links
+    def _begin(self, epoch: int, batch: _InFlight) -> None:
+        """Relay whether this minibatch is the last, and otherwise post receives for the next one."""
+        batch.started, links = True, self._stage.links
         if batch.is_last is not None and self._stage.received(batch.is_last)[0][0]:
             self._last = batch.index
         if links.outputs_out is not None:
             links.outputs_out.send([np.array([batch.index == self._last], np.uint8)])
         if batch.index < self._last:
-            self._expect(epoch, batch.index + 1)
+            self._post_receives(epoch, batch.index + 1)
 
-    def _expect(self, epoch: int, index: int) -> None:
+    def _post_receives(self, epoch: int, index: int) -> None:
         links = self._stage.links
         is_last = None if links.outputs_in is None else links.outputs_in.expect([IS_LAST])
         passes = UpdatePasses(self._stage, self._grad, epoch, index, self._recompute)
-        figures = None if links.gradients_in is None else links.gradients_in.expect([FIGURES])
-        self._under_way.append(_UnderWay(index, passes, is_last, figures))
+        totals = None if links.gradients_in is None else links.gradients_in.expect([TOTALS])
+        self._in_flight.append(_InFlight(index, passes, is_last, totals))
 
-    def _pass_figures(self, batch: _UnderWay) -> None:
+    def _relay_loss(self, batch: _InFlight) -> None:
         passes, links = batch.passes, self._stage.links
-        if batch.figures is not None:
-            loss, weight, rows = self._stage.received(batch.figures)[0].tolist()
+        if batch.totals is not None:
+            loss, weight, rows = self._stage.received(batch.totals)[0].tolist()
             passes.loss, passes.weight, passes.rows = loss, weight, int(rows)
         if links.gradients_out is not None:
             links.gradients_out.send([np.array([passes.loss, passes.weight, passes.rows], np.float64)])
 
-    def _drained_after(self, index: int) -> int:
-        """The minibatch, from `index` on, after which the epoch ends or all ranks report their state."""
+    def _find_drain_step(self, index: int) -> int:
+        """Find the next minibatch that ends the epoch or triggers a checkpoint."""
         context = self._stage.context
         last = context.task.steps_per_epoch - 1
         if context.every_steps is None:
@@ -134,14 +134,14 @@ class AsynchronousPasses:
         return min(last, index + context.every_steps - 1 - context.run.step % context.every_steps)
 
     def _weights(self, of: int, now: int) -> Array:
-        """The weights that a minibatch takes, before update `now`."""
-        behind = now - max(self._first, of - self._late)
-        return self._kept[-behind] if behind else self._stage.context.run.params
+        """Return the weight version that minibatch `of` uses, given the current step `now`."""
+        behind = now - max(self._first, of - self._staleness)
+        return self._stash[-behind] if behind else self._stage.context.run.params
 
-    def _keep(self) -> None:
-        """Copies the weights, which the update is about to change, over those that no minibatch needs any more."""
-        if self._late:
+    def _stash_weights(self) -> None:
+        """Stash the current weights before an update, reusing the oldest buffer."""
+        if self._staleness:
             params = self._stage.context.run.params
-            copy = self._kept.popleft() if len(self._kept) == self._late else np.empty_like(params)
+            copy = self._stash.popleft() if len(self._stash) == self._staleness else np.empty_like(params)
             np.copyto(copy, params)
-            self._kept.append(copy)
+            self._stash.append(copy)

@@ -1,4 +1,4 @@
-"""Messages between neighbouring stages, which travel while the stages compute."""
+"""Background communication between adjacent pipeline stages."""
 
 from __future__ import annotations
 
@@ -19,46 +19,46 @@ from sparkdl.strategies.model_parallel.grid import Grid
 
 __all__ = ["AHEAD", "ExpectedArray", "StageChannel", "StageChannels"]
 
-AHEAD = 2  # messages that a stage may be ahead of its link
+AHEAD = 2  # maximum number of pending messages per channel
 
 
 class ExpectedArray(NamedTuple):
-    """The shape and type of an array that is expected."""
+    """The shape and dtype of an array to receive."""
 
     shape: Shape
     dtype: np.dtype[np.generic]
 
 
 class StageChannel:
-    """Arrays to or from one rank, in order, by a thread of their own."""
+    """An ordered channel to or from one rank, served by a background thread."""
 
     def __init__(self, comm: Transport, peer: int) -> None:
         self._comm, self._peer = Metered(comm), peer
         self._pool = ThreadPoolExecutor(1, thread_name_prefix="sparkdl-channel")
-        self._under_way: deque[Future[None]] = deque()
+        self._pending: deque[Future[None]] = deque()
 
     @property
     def sent_bytes(self) -> int:
-        """What has been sent so far."""
+        """Total number of bytes sent."""
         return self._comm.sent_bytes
 
     def send(self, arrays: Sequence[Array]) -> None:
-        """Sends arrays, which must not be changed any more. Waits only while AHEAD others have not left yet."""
-        while len(self._under_way) >= AHEAD:
-            self._under_way.popleft().result()
-        self._under_way.append(self._pool.submit(self._send, arrays))
+        """Queue arrays for sending, blocking while the queue is full. The arrays must not be modified."""
+        while len(self._pending) >= AHEAD:
+            self._pending.popleft().result()
+        self._pending.append(self._pool.submit(self._send, arrays))
 
     def expect(self, kinds: Sequence[ExpectedArray]) -> Future[list[Array]]:
-        """Returns what will hold the next arrays of the peer, which must be of these kinds."""
+        """Post a receive for arrays of the given shapes and dtypes, and return its future."""
         return self._pool.submit(self._receive, kinds)
 
     def flush(self) -> None:
-        """Waits until all has been sent. Errors: CommError."""
-        while self._under_way:
-            self._under_way.popleft().result()
+        """Wait for all pending sends."""
+        while self._pending:
+            self._pending.popleft().result()
 
     def close(self, error: BaseException | None) -> None:
-        """Ends the thread and the connection; after an error, with a message to the peer."""
+        """Stop the thread and close the connection, notifying the peer of `error` if there is one."""
         if error is not None:
             self._comm.interrupt(f"{type(error).__name__}: {error}")  # the thread may be waiting for the peer
         self._pool.shutdown(wait=True, cancel_futures=True)
@@ -70,18 +70,18 @@ class StageChannel:
             self._comm.isend(self._peer, 0, np.ascontiguousarray(a).reshape(-1)).wait()
 
     def _receive(self, kinds: Sequence[ExpectedArray]) -> list[Array]:
-        found = []
+        received = []
         for shape, dtype in kinds:
             flat = np.empty(math.prod(shape), dtype)
             self._comm.recv(self._peer, 0, flat)
-            found.append(flat.reshape(shape))
-        return found
+            received.append(flat.reshape(shape))
+        return received
 
 
 class StageChannels(NamedTuple):
-    """A rank's channels: outputs come from the stage before it and go to the next, gradients the other way.
+    """A rank's four channels: activations flow to the next stage and gradients to the previous one.
 
-    None where there is no such stage. Where microbatches go round several times, the first stage follows the last.
+    A channel is None at the ends of the pipeline. With an interleaved schedule the stages form a ring.
     """
 
     outputs_in: StageChannel | None
@@ -91,10 +91,10 @@ class StageChannels(NamedTuple):
 
     @classmethod
     def connect(cls, grid: Grid, rank: int, new_group: NewGroup, ring: bool = False) -> StageChannels:
-        """Connects every rank with the stages beside it. All ranks call it together.
+        """Connect every rank to its adjacent stages. Collective.
 
-        Each channel has an end of its own on both ranks, numbered kind x size + rank, since a thread that waits for a
-        message cannot send another one.
+        Each channel has a separate endpoint, numbered kind * size + rank, because a thread that is blocked in a receive
+        cannot send.
         """
         if grid.pipeline == 1:
             return cls(None, None, None, None)
@@ -118,5 +118,5 @@ class StageChannels(NamedTuple):
         return cls(*channels)
 
     def all(self) -> list[StageChannel]:
-        """Returns those that there are."""
+        """List the channels that exist on this rank."""
         return [channel for channel in self if channel is not None]

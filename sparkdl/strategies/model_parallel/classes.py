@@ -1,7 +1,7 @@
-"""Cross-entropy where each worker has the outputs of some classes: no worker ever sees those of all.
+"""Vocabulary-parallel cross-entropy, in which each worker holds the logits of some classes.
 
-With a million classes the outputs of a minibatch take more bytes than its layers' weights. What the workers exchange in
-their place are a few numbers for each row (Shoeybi et al. 2019, arXiv:1909.08053, section 3).
+With very many classes, the logits are larger than the weights. Workers exchange only a few scalars per row (Shoeybi et
+al. 2019, arXiv:1909.08053, section 3).
 """
 
 from __future__ import annotations
@@ -19,10 +19,14 @@ __all__ = ["Judged", "SlicedCrossEntropy"]
 
 
 class Judged(NamedTuple):
-    """What is known of the outputs for N rows, of which n are this worker's.
+    """The result of the parallel cross-entropy over N rows, of which n are local.
 
-    loss, weight: sums over own rows. dz (N, k): the gradient of the loss of all rows, for this worker's classes.
-    ranks, weights (n,): how many classes count before the right one, and the weight of each row.
+    Attributes:
+        loss: Loss summed over the local rows.
+        weight: Sample weight summed over the local rows.
+        dz: Gradient (N, k) with respect to the local logits.
+        ranks: Number of classes (n,) that score above the true class.
+        weights: Sample weight (n,) of each local row.
     """
 
     loss: float
@@ -33,12 +37,12 @@ class Judged(NamedTuple):
 
     @property
     def told(self) -> tuple[float, float, Array, Array]:
-        """What `MetricSet.update_ranks` takes."""
+        """The arguments for `MetricSet.update_ranks`."""
         return self.loss, self.weight, self.ranks, self.weights
 
 
 class SlicedCrossEntropy:
-    """`SoftmaxCrossEntropy` over `classes` classes, of which this worker has a slice, for rows that are shared."""
+    """Softmax cross-entropy over logits that are sharded by class across tensor-parallel workers."""
 
     def __init__(self, loss: SoftmaxCrossEntropy, classes: int, sharing: RowExchange) -> None:
         self._loss, self._classes, self._sharing = loss, classes, sharing
@@ -46,7 +50,7 @@ class SlicedCrossEntropy:
         self._costs = loss.costs(classes)
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> Judged:
-        """z (N, k): all rows, own classes; y, w (n,): own rows, as a loss takes them."""
+        """Compute the loss from local logits z (N, k) and the local labels and weights y, w (n,)."""
         sharing, smooth, c = self._sharing, self._loss.label_smoothing, self._costs
         kept = kept_labels("SoftmaxCrossEntropy", y, len(y), self._classes, self._loss.ignore_index)
         weights = row_weights(w, len(y)) * kept
@@ -62,7 +66,7 @@ class SlicedCrossEntropy:
         sharing.reduce(sums.reshape(-1), "sum")
         total, z_label, z_uniform = sums
         sharp = (1 - smooth) * c[labels]
-        mass = every[:, 1] * (sharp + smooth * c.mean())  # of what the outputs are compared with
+        mass = every[:, 1] * (sharp + smooth * c.mean())  # total mass of the target distribution
         losses = mass * (top + np.log(total)) - every[:, 1] * (sharp * z_label + z_uniform)
         dz = e * (mass / total)[:, None].astype(z.dtype) - (every[:, 1, None] * uniform).astype(z.dtype)
         dz[rows[here], at[here]] -= (every[:, 1] * sharp)[here].astype(z.dtype)
@@ -71,9 +75,9 @@ class SlicedCrossEntropy:
         return Judged(float(losses[own].sum()), weight, dz, self._ranks(z, z_label, labels, total)[own], weights)
 
     def _ranks(self, z: Array, z_label: Array, labels: Array, total: Array) -> Array:
-        """How many classes have a greater output than the right one, or an equal one and a smaller number."""
+        """Count the classes that score above the true class, breaking ties by class index."""
         right = z_label[:, None].astype(z.dtype)
         before = (z == right) & (np.arange(self._own.start, self._own.stop) < labels[:, None])
         ranks = ((z > right) | before).sum(axis=1)
         self._sharing.reduce(ranks, "sum")
-        return np.where(np.isfinite(total), ranks, self._classes)  # NaN is never right
+        return np.where(np.isfinite(total), ranks, self._classes)  # NaN counts as a wrong prediction

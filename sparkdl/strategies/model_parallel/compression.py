@@ -1,4 +1,4 @@
-"""Compressed sums of a stage's gradients, and what its ranks remember of them."""
+"""Gradient compression with error feedback for one pipeline stage."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from sparkdl.train import StepVector
 
 __all__ = ["StageCompression"]
 
-OWED = f"{MEMORY}0/residual"
+RESIDUAL_KEY = f"{MEMORY}0/residual"
 
 
 class StageCompression:
-    """Sums mean gradients (size,) by compressed messages, over the groups of ranks that hold the same parameters.
+    """Reduces compressed mean gradients over the groups of ranks that share parameters.
 
-    What ranks remember of each parameter is kept in the form that it has without stages, so that other grids and modes
-    can go on from it: rows of which every rank of a stage has one, and of slices its part.
+    Error-feedback residuals are stored in the unpartitioned layout, one row per rank of a stage, so that a different
+    grid or strategy can resume from the checkpoint.
     """
 
     def __init__(self, compressor: Compressor, groups: Sequence[GroupSum], size: int, context: WorkerContext) -> None:
@@ -33,53 +33,53 @@ class StageCompression:
         summed = [(group.reducer, group.segments) for group in groups]
         self._sum = CompressedSum(compressor, summed, self._dtype, context.task.training.seed)
         self.figures = self._sum.figures
-        self._vectors = compressor.memory.init(0, self._dtype).keys()  # the slots with an entry for each parameter
-        # Names that only the same group of ranks has for the same parameters: so all of it find the rest, or none.
+        self._vectors = compressor.memory.init(0, self._dtype).keys()  # names of the per-parameter state
+        # The key identifies the group and its parameters, so either all of its ranks restore the state or none does.
         self._labels = [crc32(repr((compressor, group.ranks, group.segments)).encode()) for group in groups]
-        self._debt: Array | None = None  # what was owed for parameters that nobody else holds any more
+        self._leftover: Array | None = None  # restored residual of parameters that are no longer replicated
         self._restore(context)
 
     def mean(self, sums: StepVector, step: int) -> Array:
-        """As `CompressedSum.mean`."""
+        """Compute the global mean gradient, adding once any residual left by a different grid."""
         mean = self._sum.mean(sums, step)
-        if self._debt is not None and sums.weight > 0 and finite(mean):
-            mean += self._debt
-            self._debt = None
+        if self._leftover is not None and sums.weight > 0 and finite(mean):
+            mean += self._leftover
+            self._leftover = None
         return mean
 
     def part_state(self) -> Mapping[str, Array]:
-        """As `WorkerSteps.part_state`."""
-        found = {} if self._debt is None else {OWED: self._debt.copy()}
+        """Return the per-parameter compressor state of this rank's partition."""
+        arrays = {} if self._leftover is None else {RESIDUAL_KEY: self._leftover.copy()}
         for where, _, state in self._sum.pieces:
             for name in self._vectors:
-                found.setdefault(f"{MEMORY}0/{name}", np.zeros(self._size, self._dtype))[where] = state[name]
-        return found
+                arrays.setdefault(f"{MEMORY}0/{name}", np.zeros(self._size, self._dtype))[where] = state[name]
+        return arrays
 
     def own_state(self) -> Mapping[str, Array]:
-        """As `WorkerSteps.own_state`: the rest."""
-        return {name: a for found in self._others() for name, a in found.items()}
+        """Return the compressor state that is not per parameter, such as PowerSGD factors."""
+        return {name: a for arrays in self._iter_auxiliary_state() for name, a in arrays.items()}
 
-    def _others(self) -> Iterator[dict[str, Array]]:
-        """What each group's compressor remembers besides vectors."""
+    def _iter_auxiliary_state(self) -> Iterator[dict[str, Array]]:
+        """Yield each group's compressor state that is not per parameter."""
         for label, state in zip(self._labels, self._sum.memories, strict=True):
             yield {f"compressor/{label}/{name}": a for name, a in state.items() if name not in self._vectors}
 
     def _restore(self, context: WorkerContext) -> None:
-        """Goes on from what was remembered before a relaunch. The ranks of a group share its rows out evenly."""
-        for others in self._others():
+        """Restore compressor state after a restart, spreading saved residuals evenly over the ranks."""
+        for others in self._iter_auxiliary_state():
             context.restore_own(others)
         alone = np.ones(self._size, bool)
         for where, reducer, state in self._sum.pieces:
             alone[where] = False
-            ends = cuts(len(self._rows(context, "residual")), reducer.transport.size)
+            ends = cuts(len(self._get_saved_state(context, "residual")), reducer.transport.size)
             own = slice(*ends[reducer.transport.rank :][:2])
             for name in self._vectors:
-                state[name][...] = self._rows(context, name)[own, where].sum(axis=0)
-        owed = self._rows(context, "residual").sum(axis=0) * alone
-        if owed.any():
-            self._debt = owed
+                state[name][...] = self._get_saved_state(context, name)[own, where].sum(axis=0)
+        leftover = self._get_saved_state(context, "residual").sum(axis=0) * alone
+        if leftover.any():
+            self._leftover = leftover
 
-    def _rows(self, context: WorkerContext, name: str) -> Array:
-        """What all ranks of the stage remembered in this slot, (rows, size)."""
+    def _get_saved_state(self, context: WorkerContext, name: str) -> Array:
+        """Return the saved state `name` of all ranks of this stage, shape (ranks, size)."""
         rows = context.own.get(f"{MEMORY}0/{name}", np.empty(0))
         return rows if rows.shape[1:] == (self._size,) else np.empty((0, self._size), self._dtype)

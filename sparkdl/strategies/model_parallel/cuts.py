@@ -1,4 +1,4 @@
-"""Where a chain of layers is cut into the stages of a pipeline."""
+"""Balanced partitioning of a sequence of layers into pipeline stages."""
 
 from __future__ import annotations
 
@@ -15,13 +15,18 @@ def balanced_cuts(
     stages: int,
     fits: Callable[[int, int, int], bool] = lambda stage, start, stop: True,
 ) -> tuple[int, ...] | None:
-    """Returns the stages + 1 bounds with which the slowest stage is as fast as it can be; None where there are none.
+    """Find the stage boundaries that minimize the time of the slowest stage.
 
-    loads (n,): the time of each layer. sent (n + 1,): the time to send what stands before each layer, and after the
-    last. Stage s of the layers start..stop takes their loads, what it receives and what it sends. fits(s, start, stop):
-    whether a worker has the memory for that.
+    Uses dynamic programming: best[s][stop] = min over start of max(best[s - 1][start], time(start, stop)).
 
-    Dynamic programming: best[s][stop] = min over start of max(best[s - 1][start], time(start, stop)).
+    Args:
+        loads: Compute time of each of the n layers.
+        sent: Time to transfer the activations at each of the n + 1 layer boundaries.
+        stages: Number of stages.
+        fits: Tests whether (stage, start, stop) fits in a worker's memory.
+
+    Returns:
+        The stages + 1 boundaries, or None if no partitioning fits.
     """
     n, before = len(loads), (0.0, *accumulate(loads))
     best: list[list[tuple[float, int]]] = [[(0.0, 0)] + [(math.inf, 0)] * n]

@@ -1,8 +1,7 @@
-"""Divides a model over the stages of a pipeline."""
+"""Partitioning of a model into pipeline stages and tensor-parallel shards."""
 
 from __future__ import annotations
 
-import difflib
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -11,6 +10,7 @@ from itertools import pairwise
 
 import numpy as np
 
+from sparkdl._text import suggest
 from sparkdl._typing import Shape
 from sparkdl.distributed.state_parts import ModelPart, ParameterSlice, StateParts
 from sparkdl.errors import ConfigError
@@ -27,27 +27,24 @@ from sparkdl.train import Task
 
 __all__ = ["Division"]
 
-ROWS = 8  # of a microbatch at least, unless the user wants fewer: products over fewer rows are slow
-FULL = 4  # microbatches for each stage: idle then are at most (S - 1) / (5 S - 1) of a pass
-# What one more microbatch costs, in operations: messages take half a millisecond, and all weights are read once more.
+ROWS = 8  # default minimum microbatch size; smaller matrix products are slow
+FULL = 4  # microbatches per stage that keep the pipeline bubble below (S - 1) / (5 S - 1)
+# FLOP-equivalent cost of an extra microbatch: 0.5 ms of messaging, and one more read of each weight.
 MICROBATCH, READ = 3e7, 250
-TRAINED = 3.0  # operations of both passes, to those of the forward pass
-# Operations that take as long as sending a number, at 10 Gbit/s, and as updating a parameter.
+TRAINED = 3.0  # FLOPs of forward plus backward, relative to forward
+# FLOP-equivalent cost of sending one value at 10 Gbit/s, and of updating one parameter.
 SENT, UPDATED = 50, 10
 
 
 @dataclass(frozen=True)
 class Division:
-    """The stages of a task's model on a grid. Every process finds the same.
+    """A deterministic partitioning of a model over a worker grid.
 
-    cuts: names of the layers at which the second and later stages begin; without them the slowest stage is made as fast
-    as it can be, by counted operations. microbatches, schedule, recompute: as in `ModelParallel`. small: whether
-    microbatches are as small as they may be, which takes the least memory. memory_gb: what weights, gradients, slots of
-    the optimizer and activations of a worker may take; 0: anything. split: as in `split_names`. chunks: how many parts
-    of the net each stage has, so that a microbatch goes round so often. asynchronous: whether minibatches follow each
-    other without a pause. remembered: how many vectors a compressor keeps of the gradients that several workers sum.
+    Most fields mirror the options of `ModelParallel`. Methods raise ConfigError if no valid partitioning exists.
 
-    Errors: ConfigError where the model cannot be divided so.
+    Attributes:
+        small: Use the smallest allowed microbatches, which need the least memory.
+        remembered: Number of per-parameter state vectors that the compressor keeps.
     """
 
     task: Task
@@ -64,37 +61,37 @@ class Division:
     remembered: int = 0
 
     def stage(self, stage: int, number: int = 0) -> Stage:
-        """Returns what the ranks with slice `number` of a stage compute: every S-th chunk of the layers."""
+        """Build the layers of tensor-parallel shard `number` of a stage, which holds every S-th chunk."""
         chunks, slices, sliced = list[tuple[Section, Shape]](), dict[str, ParameterSlice](), False
         for at in range(stage, len(self._bounds) - 1, self.grid.pipeline):
             children = self._children[self._bounds[at] : self._bounds[at + 1]]
-            found = Splitting(number, self.grid.tensor)
-            found.add(children, self._split)
-            sliced = at + 2 == len(self._bounds) and found.sliced and self._knows_slices
+            splitter = Splitting(number, self.grid.tensor)
+            splitter.add(children, self._split)
+            sliced = at + 2 == len(self._bounds) and splitter.sliced and self._supports_sharded_logits
             if not sliced:
-                found.finish("output")
-            chunks.append((Section(tuple(found.named)), children[0].in_shape))
-            slices |= found.slices
+                splitter.finish("output")
+            chunks.append((Section(tuple(splitter.named)), children[0].in_shape))
+            slices |= splitter.slices
         return Stage(tuple(chunks), self.task.model, slices, sliced)
 
     @property
     def counted(self) -> dict[str, float]:
-        """Operations of a row's forward pass, by the names of the layers."""
+        """Forward FLOPs per sample, by layer name."""
         return {child.name: cost.work for child, cost in zip(self._children, self._costs, strict=True)}
 
     def loads(self, seconds: Mapping[str, float]) -> tuple[float, ...]:
-        """Returns the seconds of each stage, from those of the layers by name."""
+        """Sum per-layer times into per-stage times."""
         each = [seconds.get(child.name, 0.0) for child in self._children]
         parts = [sum(each[start:stop]) for start, stop in pairwise(self._bounds)]
         return tuple(sum(parts[stage :: self.grid.pipeline]) for stage in range(self.grid.pipeline))
 
     @property
     def largest_message(self) -> int:
-        """Numbers that a stage sends to the next for a row, at most."""
+        """The largest activation size per sample at any stage boundary."""
         return max((math.prod(self._children[at].in_shape) for at in self._bounds[1:-1]), default=0)
 
     def microbatches_of(self, rows: int) -> int:
-        """Returns into how many parts a worker's rows of a minibatch are cut; the largest has one at least."""
+        """Choose the number of microbatches for a worker that has `rows` rows of a minibatch."""
         stages = self.grid.pipeline
         if self.microbatches or stages == 1:
             return max(1, min(self.microbatches or 1, rows))
@@ -102,21 +99,21 @@ class Division:
         if self.asynchronous:
             wanted = min(most, stages)  # then no stage is more than one update late
         elif not self.small:
-            wanted = min(most, _fastest_count(self._costs, stages, rows))
-        return max(1, wanted - (wanted % stages if wanted > stages else 0))  # whole rounds, as several chunks need them
+            wanted = min(most, _choose_microbatch_count(self._costs, stages, rows))
+        return max(1, wanted - (wanted % stages if wanted > stages else 0))  # interleaving needs a multiple of S
 
     def updates_late(self, stage: int) -> int:
-        """Returns how many updates the weights lack that a stage's minibatches see: ceil((S - 1 - s) / M)."""
+        """Return the weight staleness of a stage in steps: ceil((S - 1 - s) / M) if asynchronous."""
         ahead = self.grid.pipeline - 1 - stage
         return -(-ahead // self.microbatches_of_update) if self.asynchronous else 0
 
     @property
     def microbatches_of_update(self) -> int:
-        """How many microbatches a replica takes through the stages for an update."""
+        """Number of microbatches per replica and optimizer step."""
         return self.microbatches_of(self._rows) * self.task.training.accumulate
 
     def parts(self) -> StateParts:
-        """Returns which rank holds which parameters."""
+        """Return the mapping from ranks to the parameters that they hold."""
         whole, grid = self.task.model.layout, self.grid
         held = [self.stage(s, t) for s in range(grid.pipeline) for t in range(grid.tensor)]
         parts = tuple(ModelPart(stage.layout, whole, stage.slices) for stage in held)
@@ -129,24 +126,24 @@ class Division:
         net = self.task.model.net
         if not isinstance(net, Sequential):
             raise ConfigError(
-                f'strategy.name = "model_parallel" divides a Sequential between its layers, and this net is a '
-                f'{type(net).__name__}. Put its parts into a Sequential, or take strategy.name = "allreduce".'
+                f"ModelParallel requires a Sequential network; got {type(net).__name__}. Wrap the layers in a "
+                'Sequential or use the "allreduce" strategy.'
             )
         children = list(net.children(self.task.model.in_shape))
-        if len(children) < self._count:
-            often, remedy = "", f"Lower it to {len(children)} or less"
+        if len(children) < self._num_chunks:
+            chunk_note, remedy = "", f"Lower it to {len(children)} or less"
             if self.chunks > 1:
-                often = f" with strategy.chunks = {self.chunks}"
+                chunk_note = f" with strategy.chunks = {self.chunks}"
                 remedy = f"Lower strategy.chunks to {max(1, len(children) // self.grid.pipeline)} or less"
             raise ConfigError(
-                f"strategy.pipeline = {self.grid.pipeline}{often} needs {self._count} layers or more, and this net has "
-                f"{len(children)}. {remedy}."
+                f"strategy.pipeline = {self.grid.pipeline}{chunk_note} needs {self._num_chunks} layers or more, "
+                f"and this net has {len(children)}. {remedy}."
             )
         return children
 
     @property
-    def _knows_slices(self) -> bool:
-        """Whether loss and metrics can do without all outputs of a row on one worker."""
+    def _supports_sharded_logits(self) -> bool:
+        """Whether the loss and the metrics can be computed from logits that are sharded by class."""
         task = self.task
         return type(task.model.loss) is SoftmaxCrossEntropy and task.metrics.by_ranks and task.training.mixup is None
 
@@ -156,8 +153,8 @@ class Division:
 
     @cached_property
     def fits(self) -> bool:
-        """Whether workers have the memory for their stages."""
-        return self._found is not None
+        """Whether every stage fits within the memory limit."""
+        return self._feasible_bounds is not None
 
     @property
     def found_cuts(self) -> tuple[str, ...]:
@@ -166,57 +163,56 @@ class Division:
 
     @property
     def most_stages(self) -> int:
-        """Into how many the net could be cut."""
+        """The largest possible number of stages."""
         return len(self._children) // self.chunks
 
     @property
     def needed_gb(self) -> float:
-        """What the worker with the most needs for weights, gradients, optimizer and activations."""
+        """Peak worker memory in GB for weights, gradients, optimizer state and activations."""
         if self.cuts:
-            bounds = self._given_bounds()
+            bounds = self._resolve_cuts()
         else:
-            memory = [self._bytes(0, i, i + 1) for i in range(len(self._children))]
-            smallest = balanced_cuts(memory, [0.0] * (len(memory) + 1), self._count)
+            memory = [self._estimate_bytes(0, i, i + 1) for i in range(len(self._children))]
+            smallest = balanced_cuts(memory, [0.0] * (len(memory) + 1), self._num_chunks)
             assert smallest is not None
             bounds = smallest
-        return max(self._bytes(s, *pair) for s, pair in enumerate(pairwise(bounds))) / 1e9
+        return max(self._estimate_bytes(s, *pair) for s, pair in enumerate(pairwise(bounds))) / 1e9
 
     @property
     def _bounds(self) -> tuple[int, ...]:
-        """Errors: ConfigError where there is too little memory."""
-        if self._found is None:
+        """The stage boundaries as layer indices. Raises ConfigError if the stages exceed the memory limit."""
+        if self._feasible_bounds is None:
             raise ConfigError(
                 f"a worker would need {self.needed_gb:.3g} GB for weights, gradients, optimizer and activations, and "
                 f"strategy.memory_gb allows {self.memory_gb:g}. Raise strategy.pipeline from {self.grid.pipeline}, "
                 f"{'' if self.recompute else 'set strategy.recompute, '}or lower training.batch_size."
             )
-        return self._found
+        return self._feasible_bounds
 
     @cached_property
-    def _found(self) -> tuple[int, ...] | None:
-        """The layers at which stages begin, and their number; None where they do not fit."""
+    def _feasible_bounds(self) -> tuple[int, ...] | None:
+        """The stage boundaries as layer indices, or None if the stages exceed the memory limit."""
         if self.cuts:
-            bounds = self._given_bounds()
+            bounds = self._resolve_cuts()
             return bounds if all(self._fits(s, *pair) for s, pair in enumerate(pairwise(bounds))) else None
         sizes = [math.prod(child.in_shape) for child in self._children] + [0]
         rows = self._rows
         loads = [TRAINED * rows * cost.work + UPDATED * cost.parameters for cost in self._costs]
-        return balanced_cuts(loads, [SENT * rows * size for size in sizes], self._count, self._fits)
+        return balanced_cuts(loads, [SENT * rows * size for size in sizes], self._num_chunks, self._fits)
 
-    def _given_bounds(self) -> tuple[int, ...]:
+    def _resolve_cuts(self) -> tuple[int, ...]:
         names = [child.name for child in self._children]
         for name in self.cuts:
             if name not in names[1:]:
-                near = difflib.get_close_matches(name, names[1:], 3, 0) or names[1:4]
                 raise ConfigError(
-                    f"strategy.cuts names layers at which the second and later stages begin; {name!r} is none. There "
-                    f"are {', '.join(near)} and others."
+                    f"strategy.cuts must name top-level layers after the first; got {name!r}. "
+                    + suggest(name, names[1:], noun="layers")
                 )
         bounds = (0, *map(names.index, self.cuts), len(names))
-        if len(bounds) != self._count + 1 or list(bounds) != sorted(set(bounds)):
+        if len(bounds) != self._num_chunks + 1 or list(bounds) != sorted(set(bounds)):
             raise ConfigError(
-                f"strategy.cuts names {self._count - 1} layers in their order, at which the later of {self._count} "
-                f"stages begin; got {', '.join(self.cuts)}."
+                f"strategy.cuts must name {self._num_chunks - 1} layers in network order to make {self._num_chunks} "
+                f"stages; got {', '.join(self.cuts)}."
             )
         return bounds
 
@@ -225,25 +221,25 @@ class Division:
         return [child.layer.cost(child.in_shape) for child in self._children]
 
     @property
-    def _count(self) -> int:
-        """Into how many parts the net is cut."""
+    def _num_chunks(self) -> int:
+        """Total number of layer chunks over all stages."""
         return self.grid.pipeline * self.chunks
 
     @cached_property
     def _rows(self) -> int:
-        """Rows of a minibatch for each worker of a stage."""
+        """Number of minibatch rows per worker of a stage."""
         rows = min(self.task.training.batch_size, max(1, self.task.info.train_rows))
         return -(-rows // (self.grid.data * self.grid.tensor))
 
     def _fits(self, stage: int, start: int, stop: int) -> bool:
-        return not self.memory_gb or self._bytes(stage, start, stop) <= self.memory_gb * 1e9
+        return not self.memory_gb or self._estimate_bytes(stage, start, stop) <= self.memory_gb * 1e9
 
-    def _bytes(self, stage: int, start: int, stop: int) -> float:
-        """Weights, their gradients and the optimizer's slots, and what microbatches leave for their backward passes."""
-        return self._needed.of(start, stop, self._kept[stage % self.grid.pipeline], self.chunks)
+    def _estimate_bytes(self, stage: int, start: int, stop: int) -> float:
+        """Estimate the bytes of weights, gradients, optimizer state and activations of layers start..stop."""
+        return self._memory_model.of(start, stop, self._footprints[stage % self.grid.pipeline], self.chunks)
 
     @cached_property
-    def _needed(self) -> NeededMemory:
+    def _memory_model(self) -> NeededMemory:
         slices = [self.grid.tensor if child.name in self._split else 1 for child in self._children]
         parameters = [cost.parameters / count for cost, count in zip(self._costs, slices, strict=True)]
         summed = [self.remembered * (self.grid.data * self.grid.tensor > count) for count in slices]
@@ -251,23 +247,20 @@ class Division:
         return NeededMemory(self._children, np.dtype(self.task.training.dtype).itemsize, parameters, remembered)
 
     @cached_property
-    def _kept(self) -> Sequence[Kept]:
-        """By stage."""
-        count, stages, found = self.microbatches_of(self._rows), self.grid.pipeline, list[Kept]()
+    def _footprints(self) -> Sequence[Kept]:
+        """The parameter copies and activation rows that each stage keeps in memory."""
+        count, stages, per_stage = self.microbatches_of(self._rows), self.grid.pipeline, list[Kept]()
         flowing, each = max(count, stages) if self.asynchronous else count, -(-self._rows // count)
-        vectors = 2 + len(self.task.optimizer.init(np.empty(0, np.float32))) - 1  # but for the count of updates
+        vectors = 2 + len(self.task.optimizer.init(np.empty(0, np.float32))) - 1  # minus the step counter
         for stage in range(stages):
             held = held_at_once(PIPELINE_SCHEDULES[self.schedule](stage, stages, flowing, self.chunks))
-            late = self.updates_late(stage)  # older weights
-            found.append(Kept(vectors + late, held * each, each if self.recompute else None))
-        return found
+            late = self.updates_late(stage)  # stashed weight versions
+            per_stage.append(Kept(vectors + late, held * each, each if self.recompute else None))
+        return per_stage
 
 
-def _fastest_count(costs: Sequence[Cost], stages: int, rows: int) -> int:
-    """Returns into how many microbatches so many rows are best cut for layers of these costs.
-
-    Stages that compute t_1, ..., t_S for all rows take max t + (sum t - max t) / M + c M with M microbatches.
-    """
+def _choose_microbatch_count(costs: Sequence[Cost], stages: int, rows: int) -> int:
+    """Choose the microbatch count M that minimizes max t + (sum t - max t) / M + c M for stage times t."""
     work, largest = sum(cost.work for cost in costs), max(cost.work for cost in costs)
     waiting = TRAINED * rows * (work - max(work / stages, largest))
     return round(math.sqrt(waiting / (MICROBATCH + READ * sum(cost.parameters for cost in costs))))

@@ -13,7 +13,7 @@ __all__ = ["Grid", "Place"]
 
 
 class Place(NamedTuple):
-    """Where a rank stands: its replica of the model, its stage of the pipeline, its slice of split layers."""
+    """A rank's grid coordinates: data-parallel replica, pipeline stage and tensor-parallel shard."""
 
     replica: int
     stage: int
@@ -22,9 +22,9 @@ class Place(NamedTuple):
 
 @dataclass(frozen=True)
 class Grid:
-    """`data` replicas of a model in `pipeline` stages, each of `tensor` slices.
+    """A process grid of `data` replicas, each with `pipeline` stages of `tensor` shards.
 
-    Rank r = (d S + s) T + t: slices are neighbours, since they communicate most, then stages, then replicas.
+    Rank r = (d S + s) T + t, so tensor-parallel ranks, which communicate most, are adjacent.
     """
 
     data: int = field(default=1, metadata=COUNT)
@@ -36,14 +36,14 @@ class Grid:
 
     @classmethod
     def over(cls, workers: int, pipeline: int, tensor: int) -> Grid:
-        """Returns the grid that all workers fill. Errors: ConfigError where there is none."""
+        """Build the grid for `workers` ranks; raise ConfigError unless pipeline * tensor divides that number."""
         model = pipeline * tensor
         if workers < 1 or workers % model:
             below = workers - workers % model
             fitting = f"{below} or {below + model}" if below else f"{model}"
             raise ConfigError(
                 f"strategy.pipeline = {pipeline} and strategy.tensor = {tensor} put each copy of the model on {model} "
-                f"workers, which does not divide training.workers = {workers}. Take {fitting} workers, or another grid."
+                f"workers, which does not divide training.workers = {workers}. Use {fitting} workers, or another grid."
             )
         return cls(workers // model, pipeline, tensor)
 
@@ -53,39 +53,39 @@ class Grid:
         return self.data * self.pipeline * self.tensor
 
     def place(self, rank: int) -> Place:
-        """Returns where a rank stands."""
+        """Return the grid coordinates of a rank."""
         rest, t = divmod(rank, self.tensor)
         return Place(*divmod(rest, self.pipeline), t)
 
     def rank(self, replica: int, stage: int, slice: int) -> int:
-        """Returns the rank at a place."""
+        """Return the rank at the given grid coordinates."""
         return (replica * self.pipeline + stage) * self.tensor + slice
 
     def replicas(self, rank: int) -> tuple[int, ...]:
-        """Returns the ranks that hold the same parameters as this one: gradients are summed over them."""
+        """Return the data-parallel group of `rank`: the ranks that hold the same parameters."""
         _, s, t = self.place(rank)
         return tuple(self.rank(d, s, t) for d in range(self.data))
 
     def slices(self, rank: int) -> tuple[int, ...]:
-        """Returns the ranks that compute the same layers together with this one."""
+        """Return the tensor-parallel group of `rank`."""
         d, s, _ = self.place(rank)
         return tuple(self.rank(d, s, t) for t in range(self.tensor))
 
     def reader(self, rank: int) -> int:
-        """Returns the rank that reads the rows which this one computes: that with the same slice of the first stage."""
+        """Return the first-stage rank that reads the input rows for `rank`."""
         d, _, t = self.place(rank)
         return self.rank(d, 0, t)
 
     def stage(self, rank: int) -> tuple[int, ...]:
-        """Returns all ranks that compute the same stage, of any replica and with any slice."""
+        """Return all ranks in the same pipeline stage as `rank`, across replicas and shards."""
         s = self.place(rank).stage
         return tuple(self.rank(d, s, t) for d in range(self.data) for t in range(self.tensor))
 
     def placement(self) -> Placement:
-        """Returns which rank reads which part of the rows: every one of a first stage has a part."""
-        parts, found = 0, list[int | None]()
+        """Assign one data shard to each first-stage rank."""
+        parts, shard_ids = 0, list[int | None]()
         for rank in range(self.size):
             reads = self.reader(rank) == rank
-            found.append(parts if reads else None)
+            shard_ids.append(parts if reads else None)
             parts += reads
-        return Placement(tuple(found))
+        return Placement(tuple(shard_ids))

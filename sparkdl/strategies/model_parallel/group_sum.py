@@ -1,4 +1,4 @@
-"""Sums over the ranks that hold some parameters of a stage."""
+"""Gradient reduction within a group of ranks that hold the same parameters."""
 
 from __future__ import annotations
 
@@ -15,11 +15,9 @@ __all__ = ["GroupSum"]
 
 
 class GroupSum:
-    """Sums the gradients and buffers of some parameters over the ranks that hold them.
+    """Sums the gradients and buffers of consecutive `segments` over `ranks`.
 
-    All ranks of the group make theirs together. segments: the trainable parameters, which stand side by side in a
-    stage's vector, as buffers do. ranks: those of the group, and comm their transport. If gradients are to leave during
-    a pass, nothing else may use that: a thread does.
+    Construction is collective. With bucketing, a background thread needs exclusive use of `comm`.
     """
 
     def __init__(
@@ -32,17 +30,17 @@ class GroupSum:
         self._buckets: Buckets | None = None
 
     def cut(self, vec: Array, bucket_bytes: int) -> None:
-        """Lets the gradients in vec leave in buckets of so many bytes from the next step on; 0: after the pass."""
+        """Set the bucket size for the following steps. 0 reduces after the backward pass."""
         tail = vec[self._buffers]
         self._buckets = Buckets.cut(self.segments, vec, tail, bucket_bytes, self._reductions)
 
     def ready(self, path: str) -> None:
-        """Hears that the gradients of the layer at path are complete, and sends the buckets that are full."""
+        """Mark the gradients of the layer at `path` as complete and send any completed buckets."""
         if self._buckets is not None:
             self._buckets.ready(path)
 
     def add_up(self, vec: Array) -> None:
-        """Sums what is the group's of vec, in place; what has left during the pass is only waited for."""
+        """Finish summing the group's gradients and buffers in `vec`, in place."""
         if self._buckets is not None:
             self._buckets.finish()
         elif self._gradient.stop == self._buffers.start:
@@ -52,14 +50,14 @@ class GroupSum:
             self.add_up_buffers(vec)
 
     def add_up_buffers(self, vec: Array) -> None:
-        """Sums the group's buffers alone."""
+        """Sum only the group's buffers in `vec`, in place."""
         self.reducer.allreduce(vec[self._buffers])
 
     def close(self) -> None:
-        """Ends the thread."""
+        """Stop the reduction thread."""
         self._reductions.close()
 
 
 def _span(segments: Sequence[Segment]) -> slice:
-    """Where consecutive segments stand."""
+    """Return the slice that consecutive segments cover."""
     return slice(segments[0].start, segments[-1].stop) if segments else slice(0, 0)

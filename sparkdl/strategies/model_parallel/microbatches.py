@@ -1,4 +1,4 @@
-"""Which rows form a microbatch, on every worker that takes part in it."""
+"""Assignment of minibatch rows to microbatches."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ __all__ = ["Microbatch", "Microbatches"]
 
 
 class Microbatch(NamedTuple):
-    """places: of this worker's rows in the part that they are read from. counts: the rows of all that share it."""
+    """The local rows' indices in their data shard, and the row count of each tensor-parallel rank."""
 
     places: Array
     counts: tuple[int, ...]
 
 
 class Microbatches:
-    """The microbatches of a rank. Those who compute slices of the same layers share each of them.
+    """Computes the microbatches that a rank shares with its tensor-parallel group.
 
-    Every rank finds them by itself, whoever reads the rows: so messages need not tell how long they are.
+    Every rank derives the sizes independently, so messages need no length header.
     """
 
     def __init__(self, task: Task, grid: Grid, rank: int, cut: Callable[[int], int]) -> None:
-        """cut: into how many microbatches a minibatch is cut of which a worker has so many rows."""
+        """`cut` maps a worker's row count to the number of microbatches."""
         self._cut, self._own = cut, grid.place(rank).slice
         self._readers = [grid.reader(r) for r in grid.slices(rank)]
         self._parts = [PartRows(task, reader) for reader in self._readers]
@@ -37,19 +37,19 @@ class Microbatches:
         self.rows = self._parts[self._own]
 
     def of(self, epoch: int, step: int) -> list[Microbatch]:
-        """Returns those of an update. Some may have no rows here, but none has no rows at all."""
-        found: list[Microbatch] = []
+        """List the microbatches of a step. A microbatch may be empty on this rank, but not on all ranks."""
+        microbatches: list[Microbatch] = []
         for minibatch in zip(*(part.of(epoch, step) for part in self._parts), strict=True):
             if most := max(map(len, minibatch)):
                 pieces = [np.array_split(index, self._cut(most)) for index in minibatch]
                 counts = [tuple(map(len, each)) for each in zip(*pieces, strict=True)]
-                found += map(Microbatch, pieces[self._own], counts)
-        return found
+                microbatches += map(Microbatch, pieces[self._own], counts)
+        return microbatches
 
     def valid(self, most: int) -> list[tuple[int, ...]]:
-        """Returns how many validation rows each has of each chunk, `most` at a time."""
+        """List the per-rank row counts of each validation chunk, with at most `most` rows per rank."""
         return [tuple(max(0, min(most, n - at)) for n in self._valid) for at in range(0, max(self._valid), most)]
 
     def count(self, counts: tuple[int, ...]) -> int:
-        """Returns how many of these rows are this worker's."""
+        """Select this rank's entry from per-rank row counts."""
         return counts[self._own]

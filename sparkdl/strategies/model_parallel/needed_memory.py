@@ -1,4 +1,4 @@
-"""What a worker needs in memory for a stage of a model, by counted numbers."""
+"""Analytical memory estimate for a pipeline stage."""
 
 from __future__ import annotations
 
@@ -15,10 +15,12 @@ __all__ = ["Kept", "NeededMemory"]
 
 @dataclass(frozen=True)
 class Kept:
-    """What a stage keeps: `vectors` as long as its parameters, and activations of `rows`.
+    """The buffers that a pipeline stage keeps in memory.
 
-    once: rows of a microbatch, of which all activations are there while the others' wait to be computed again; None
-    where they wait in memory.
+    Attributes:
+        vectors: Number of parameter-sized vectors.
+        rows: Number of in-flight rows.
+        once: With activation recomputation, the rows whose activations exist at one time; otherwise None.
     """
 
     vectors: int
@@ -28,10 +30,13 @@ class Kept:
 
 @dataclass(frozen=True)
 class NeededMemory:
-    """The bytes that layers take as a stage; `of` is asked for very many of them.
+    """Estimates the memory of any range of layers in constant time, using prefix sums.
 
-    itemsize: bytes of a number. parameters: those that a worker has of each layer. remembered: numbers that a
-    compressor keeps of each.
+    Attributes:
+        children: The layers.
+        itemsize: Bytes per value.
+        parameters: Parameter count of each layer on one worker.
+        remembered: Size of the compressor state of each layer.
     """
 
     children: Sequence[Child]
@@ -40,7 +45,7 @@ class NeededMemory:
     remembered: Sequence[float]
 
     def of(self, start: int, stop: int, kept: Kept, chunks: int = 1) -> float:
-        """Returns the bytes for the layers start..stop, and `chunks` - 1 times more as if these were alike."""
+        """Estimate the bytes for layers start..stop, assuming that the stage has `chunks` similar chunks."""
         own, memories, outputs = (sums[stop] - sums[start] for sums in self._sums)
         activations = kept.rows * outputs
         if kept.once is not None:
@@ -49,7 +54,7 @@ class NeededMemory:
 
     @cached_property
     def _sums(self) -> tuple[list[float], ...]:
-        """Of the layers before each: parameters, what compressors keep, outputs of a row."""
+        """Prefix sums of parameter counts, compressor state sizes and activation sizes per sample."""
         outputs = [float(math.prod(child.layer.out_shape(child.in_shape))) for child in self.children]
         return tuple([0.0, *accumulate(each)] for each in (self.parameters, self.remembered, outputs))
 

@@ -1,4 +1,4 @@
-"""The passes of one stage over the microbatches of its replica."""
+"""Forward and backward passes of one pipeline stage."""
 
 from __future__ import annotations
 
@@ -32,21 +32,22 @@ __all__ = ["StagePasses", "UpdatePasses"]
 Batch = tuple[Array, Array, Array | None]
 
 
-class _Held(NamedTuple):
-    """What a microbatch leaves between its two passes. cache: None where the forward pass is to be repeated."""
+class _SavedForBackward(NamedTuple):
+    """A microbatch's state between forward and backward. `cache` is None if activations are recomputed."""
 
     x: Array
     cache: Any
-    dz: Array | None  # known where the net ends
+    dz: Array | None  # set on the last stage only
 
 
 class StagePasses:
-    """Takes microbatches through one stage of a replica: from the reader or the stage before it, and on to the next.
+    """Moves microbatches through one pipeline stage.
 
-    The first stage reads the rows. Targets and weights travel with the outputs to the last stage.
+    The first stage reads the rows. Targets and sample weights are forwarded with the activations.
 
-    waited_s: seconds spent waiting for other stages. data_s: seconds spent reading. ready: hears of each layer whose
-    gradients are complete (see `nn.Exchange`).
+    Attributes:
+        waited_s: Seconds spent waiting for other stages.
+        data_s: Seconds spent reading data.
     """
 
     def __init__(
@@ -70,37 +71,37 @@ class StagePasses:
             assert isinstance(loss, SoftmaxCrossEntropy)
             assert self.sharing is not None
             self.classes = SlicedCrossEntropy(loss, classes, self.sharing)
-        self._targets = context.worker.reader.train_batch(np.empty(0, np.int64))[1:]  # their kinds
+        self._targets = context.worker.reader.train_batch(np.empty(0, np.int64))[1:]  # for shapes and dtypes
 
     @property
     def shared_s(self) -> float:
-        """Seconds spent so far in exchanging rows with those who share microbatches."""
+        """Total seconds spent in tensor-parallel communication."""
         return 0.0 if self.sharing is None else self.sharing.seconds
 
     def order(self, name: str, microbatches: int) -> list[Work]:
-        """Returns this rank's passes over so many microbatches, by the schedule of this name."""
+        """List this rank's passes under the pipeline schedule `name`."""
         division = self.division
         return PIPELINE_SCHEDULES[name](self.place.stage, division.grid.pipeline, microbatches, division.chunks)
 
     def begins(self, work: Work) -> bool:
-        """Whether the net begins with this chunk: its input is read here, and nobody wants its gradient."""
+        """Return whether a pass covers the network's first chunk, which reads the input."""
         return self.place.stage == 0 and work.chunk == 0
 
     def ends(self, work: Work) -> bool:
-        """Whether the net ends with this chunk: its outputs are judged here."""
+        """Return whether a pass covers the network's last chunk, which computes the loss."""
         return self.place.stage + 1 == self.division.grid.pipeline and work.chunk + 1 == self.division.chunks
 
     def exchange(self, counts: Sequence[int], last: bool = False) -> Exchange:
-        """Returns what layers need for a pass over a microbatch of which those who share it have so many rows.
+        """Build the communication hooks for a microbatch with per-rank row `counts`.
 
-        last: whether gradients are complete after the pass.
+        `last` indicates that the gradients are complete after this pass.
         """
         if self.sharing is not None:
             self.sharing.begin(counts)
         return Exchange(ready=self._ready if last else None, rows=self.sharing)
 
     def evaluate(self) -> Array:
-        """Returns the metric sums of this rank's validation rows where the net ends, and zeros elsewhere."""
+        """Compute validation metric sums on the last stage; other stages return zeros."""
         task, params = self.context.task, self.context.run.params
         sums, most = task.metrics.zeros(), task.model.rows_at_once(params.dtype)
         pieces = self.microbatches.valid(most)
@@ -119,7 +120,7 @@ class StagePasses:
         return sums
 
     def expect(self, work: Work, rows: int) -> Future[list[Array]]:
-        """Returns what will hold the input of a forward pass, of so many rows, from the stage before this one."""
+        """Post the receive for `rows` rows of activations from the previous stage."""
         assert self.links.outputs_in is not None
         y, w = self._targets
         x_kind = ExpectedArray((rows, *self.stage.in_shape(work.chunk)), self.context.run.params.dtype)
@@ -127,24 +128,24 @@ class StagePasses:
         return self.links.outputs_in.expect(kinds if w is None else [*kinds, ExpectedArray((rows,), w.dtype)])
 
     def received(self, future: Future[list[Array]]) -> list[Array]:
-        """Returns the arrays that a future will hold, and records how long that took."""
+        """Wait for a posted receive and record the waiting time."""
         started = time.perf_counter()
-        found = future.result()
+        message = future.result()
         self.waited_s += time.perf_counter() - started
-        return found
+        return message
 
     def send_on(self, z: Array, y: Array, w: Array | None) -> None:
-        """Sends the outputs of a microbatch to the next stage."""
+        """Send a microbatch's activations, targets and sample weights to the next stage."""
         assert self.links.outputs_out is not None
         self._send(self.links.outputs_out, [z.astype(self.context.run.params.dtype, copy=False), y, w])
 
     def send_back(self, dx: Array) -> None:
-        """Sends the gradient of a microbatch's input to the stage before this one."""
+        """Send a microbatch's input gradient to the previous stage."""
         assert self.links.gradients_out is not None
         self._send(self.links.gradients_out, [dx.astype(self.context.run.params.dtype, copy=False)])
 
     def flush(self) -> None:
-        """Waits until all messages have left."""
+        """Wait for all pending sends."""
         started = time.perf_counter()
         for channel in self.links.all():
             channel.flush()
@@ -166,22 +167,25 @@ class StagePasses:
                 x, y, w = next(read) if counts[work.microbatch] else worker.reader.train_batch(np.empty(0, np.int64))
                 yield model.taken(x, dtype), y, w
             else:
-                found = self.received(coming.popleft())
+                message = self.received(coming.popleft())
                 coming.extend(islice(rest, 1))
-                yield found[0], found[1], found[2] if len(found) > 2 else None
+                yield message[0], message[1], message[2] if len(message) > 2 else None
 
 
 class UpdatePasses:
-    """The passes of one update over this rank's layers. They write the gradient sums into grad (layout.size,).
+    """The passes of one step over this rank's layers, which write gradient sums into `grad`.
 
-    loss, weight, rows and metrics are sums over this rank's rows; they are known where the net ends, and 0 elsewhere.
-    params: the weights that the next pass takes.
+    `loss`, `weight`, `rows` and `metrics` are local sums on the last stage and zero elsewhere. `params` is the weight
+    version for the next pass.
     """
 
     def __init__(self, stage: StagePasses, grad: Array, epoch: int, step: int, recompute: bool) -> None:
         task = stage.context.task
         self._stage, self._grad, self._recompute, self._at = stage, grad, recompute, (epoch, step)
-        self._held, self._begun = dict[tuple[int, int], _Held](), set[int]()  # chunks that have gradients
+        self._saved, self._started = (
+            dict[tuple[int, int], _SavedForBackward](),
+            set[int](),
+        )  # chunks that have gradients
         self.loss, self.weight, self.rows, self.metrics = 0.0, 0.0, 0, task.metrics.zeros()
         self.profile, self.params = Profile() if task.training.profile else None, stage.context.run.params
         self._microbatches = stage.microbatches.of(epoch, step)
@@ -197,10 +201,10 @@ class UpdatePasses:
                 self._gradients.append(stage.links.gradients_in.expect([kind]))
 
     def run(self) -> None:
-        """Makes all passes, in the order of the schedule."""
+        """Run all passes in schedule order."""
         if not self._order:
             self._grad[...] = 0
-        with np.errstate(all="ignore"):  # what is not finite is judged once, after the reduction
+        with np.errstate(all="ignore"):  # non-finite values are checked once, after the reduction
             for work, following in pairwise([*self._order, None]):
                 assert work is not None
                 if work.kind == "backward":
@@ -211,31 +215,31 @@ class UpdatePasses:
 
     @property
     def microbatches(self) -> int:
-        """Their number."""
+        """Number of microbatches in this step."""
         return len(self._microbatches)
 
     def forward(self, work: Work, soon: bool) -> None:
-        """Makes a forward pass, and sends on what comes out. soon: the backward pass follows at once."""
-        stage, ctx, keep = self._stage, self._ctx(work), soon or not self._recompute
-        x, y, w = self._input(work, ctx)
+        """Run a forward pass and send its outputs. `soon` means that the backward pass comes next."""
+        stage, ctx, keep = self._stage, self._make_context(work), soon or not self._recompute
+        x, y, w = self._get_input(work, ctx)
         with ctx.span("compute"):
             z, cache = stage.stage.forward(self.params, work.chunk, x, replace(ctx, keep=keep))
         dz = None
         if stage.ends(work):
-            dz = self._judge(work, z, y, w, ctx)
+            dz = self._compute_loss(work, z, y, w, ctx)
         else:
             stage.send_on(z, y, w)
-        self._held[work[1:]] = _Held(x, cache if keep else None, dz)
+        self._saved[work[1:]] = _SavedForBackward(x, cache if keep else None, dz)
 
-    def _judge(self, work: Work, z: Array, y: Array, w: Array | None, ctx: Ctx) -> Array:
-        """Adds up loss and metrics of a microbatch, and returns the gradient of its outputs."""
+    def _compute_loss(self, work: Work, z: Array, y: Array, w: Array | None, ctx: Ctx) -> Array:
+        """Accumulate a microbatch's loss and metrics, and return the loss gradient."""
         task, classes = self._stage.context.task, self._stage.classes
         if classes is not None:
             with ctx.span("loss"):
-                found = classes(z, y, w)
-            task.metrics.update_ranks(self.metrics, *found.told)
-            self.loss, self.weight, self.rows = self.loss + found.loss, self.weight + found.weight, self.rows + len(y)
-            return found.dz
+                result = classes(z, y, w)
+            task.metrics.update_ranks(self.metrics, *result.told)
+            self.loss, self.weight, self.rows = self.loss + result.loss, self.weight + result.weight, self.rows + len(y)
+            return result.dz
         mixed = self._stage.microbatches.rows.mixture(self._microbatches[work.microbatch].places, self._at[0])
         objective = task.model.loss if mixed is None else partial(mixed.loss, task.model.loss)
         with ctx.span("loss"):
@@ -246,35 +250,37 @@ class UpdatePasses:
         return dz
 
     def backward(self, work: Work) -> None:
-        """Makes a backward pass, and sends back the gradient of its input."""
-        stage, (x, cache, dz) = self._stage, self._held.pop(work[1:])
+        """Run a backward pass and send the input gradient to the previous stage."""
+        stage, (x, cache, dz) = self._stage, self._saved.pop(work[1:])
         params, chunk = self.params, work.chunk
         if dz is None:
             (dz,) = stage.received(self._gradients.popleft())
-        ctx = self._ctx(work)
+        ctx = self._make_context(work)
         with ctx.span("compute"):
             if cache is None:
-                cache = stage.stage.forward(params, chunk, x, self._ctx(work))[1]  # with the same random numbers
-            dx = stage.stage.backward(params, chunk, cache, dz, self._grad, ctx, chunk not in self._begun)
-        self._begun.add(chunk)
+                cache = stage.stage.forward(params, chunk, x, self._make_context(work))[
+                    1
+                ]  # with the same random numbers
+            dx = stage.stage.backward(params, chunk, cache, dz, self._grad, ctx, chunk not in self._started)
+        self._started.add(chunk)
         if not stage.begins(work):
             stage.send_back(dx)
 
-    def _input(self, work: Work, ctx: Ctx) -> Batch:
+    def _get_input(self, work: Work, ctx: Ctx) -> Batch:
         stage, worker = self._stage, self._stage.context.worker
         if not stage.begins(work):
-            found = stage.received(self._inputs.popleft())
-            return found[0], found[1], found[2] if len(found) > 2 else None
+            message = stage.received(self._inputs.popleft())
+            return message[0], message[1], message[2] if len(message) > 2 else None
         started = time.perf_counter()
         with ctx.span("data"):
             x, y, w, _ = worker.batch(self._microbatches[work.microbatch].places, self._at[0])
         stage.data_s += time.perf_counter() - started
         return stage.context.task.model.taken(x, stage.context.run.params.dtype), y, w
 
-    def _ctx(self, work: Work) -> Ctx:
+    def _make_context(self, work: Work) -> Ctx:
         stage, i = self._stage, work.microbatch
         place = work.chunk * stage.division.grid.pipeline + stage.place.stage
         seeds = (stage.context.task.training.seed, DROPOUT, *self._at, stage.reader, i, place)
-        last = work.kind == "backward" and i + 1 == len(self._microbatches)  # the last of them in every chunk
+        last = work.kind == "backward" and i + 1 == len(self._microbatches)  # the chunk's last backward pass
         exchange = stage.exchange(self._microbatches[i].counts, last)
         return Ctx(True, np.random.default_rng(seeds), self.profile, exchange=exchange, dx=place > 0)

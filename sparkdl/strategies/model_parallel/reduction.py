@@ -1,4 +1,4 @@
-"""Sums of a stage's gradients over the ranks that hold the same parameters."""
+"""Gradient reduction for one pipeline stage."""
 
 from __future__ import annotations
 
@@ -26,13 +26,11 @@ __all__ = ["StageReduction"]
 
 
 class StageReduction:
-    """Sums what the passes of a stage add up in `sums`: slices over the replicas, all else over the whole stage.
+    """Sums sharded parameters' gradients over the replicas, and all other gradients over the whole stage.
 
-    Workers that share a microbatch have the gradient of their slices from all of its rows, and of other parameters from
-    their own rows. Where gradients leave during the backward pass, each of these groups of ranks has a transport and a
-    thread of its own. So neither waits for the other, or for the passes.
-
-    together: the ranks that make an update together. bucket_mb, compressor: as in `ModelParallel`.
+    A tensor-parallel rank sees all rows of a microbatch for its sharded parameters, but only its local rows for
+    replicated parameters. With bucketing, each of the two groups has a separate transport and thread. `together`
+    connects the ranks that step in lockstep.
     """
 
     def __init__(
@@ -49,10 +47,10 @@ class StageReduction:
         layout, parts = stages[own].layout, stages[own].parts
         compresses = compressor != Uncompressed()
         self._size = BucketSize(0 if compresses or grid.data * grid.tensor == 1 else bucket_mb, context, together)
-        shared = zip(_shared(grid, context, self._size.may_overlap), parts, strict=False)
+        shared = zip(_create_groups(grid, context, self._size.may_overlap), parts, strict=False)
         self._groups = [GroupSum(context, ranks, comm, part) for (ranks, comm), part in shared if part]
 
-        length = max(StepVector.length(stage.layout) for stage in stages)  # ranks that share memory take as much
+        length = max(StepVector.length(stage.layout) for stage in stages)  # shared buffers must be equal
         values = self._groups[0].reducer.zeros(length, dtype) if self._groups else np.zeros(length, dtype)
         self.sums = StepVector.over(layout, values[: StepVector.length(layout)])
         self._compression: StageCompression | None = None
@@ -60,23 +58,23 @@ class StageReduction:
             self._compression = StageCompression(compressor, self._groups, layout.num_trainable, context)
         common = max((s.stop for s in parts[0] if s.trainable), default=0)
         self._counted = slice(0, 0) if replica else slice(common if own else 0, layout.num_trainable)
-        self._cut()
+        self._rebuild_buckets()
 
     def ready(self, path: str) -> None:
-        """Hears during the pass that the gradients of the layer at path are complete; they may leave."""
+        """Mark the gradients of the layer at `path` as complete, so that they can be sent."""
         for group in self._groups:
             group.ready(path)
 
     @property
     def is_spoilt(self) -> bool:
-        """Whether compressed gradients must not leave, since this rank's are not finite."""
+        """Whether this rank's gradients are non-finite and would corrupt the compressor state."""
         return self._compression is not None and not finite(self.sums.gradient)
 
     def add_up(self, step: int, spoilt: bool) -> Array | None:
-        """Sums what has not left yet, and returns the mean gradient where that is what is sent.
+        """Finish the reduction. Return the mean gradient if compression is on, and otherwise None.
 
-        The figures in `sums` are those of all. spoilt: whether any rank's gradient is. Then nothing is sent, since no
-        rank makes an update.
+        The loss and the weight in `sums` must already be reduced. `spoilt` means that some rank has a non-finite
+        gradient, in which case no compressed gradient is sent.
         """
         if self._compression is None:
             for group in self._groups:
@@ -90,46 +88,46 @@ class StageReduction:
         return self._compression.mean(self.sums, step)
 
     def step_over(self, seconds: float) -> None:
-        """Notes how long a step took, by which the size of buckets is chosen. All ranks call it together."""
+        """Record a step time for bucket size tuning. Collective."""
         if self._size.step_over(seconds):
-            self._cut()
+            self._rebuild_buckets()
 
     def square(self, grad: Array) -> float:
-        """Returns what this rank adds to the square of the whole gradient's norm: each parameter counts once."""
+        """Return this rank's share of the squared gradient norm, counting each parameter once."""
         length = norm(grad[self._counted])
         return length * length
 
     def part_state(self) -> Mapping[str, Array]:
-        """As `WorkerSteps.part_state`."""
+        """Return the per-parameter compressor state of this rank's partition."""
         return {} if self._compression is None else self._compression.part_state()
 
     def own_state(self) -> Mapping[str, Array]:
-        """As `WorkerSteps.own_state`."""
+        """Return the compressor state that is not per parameter."""
         return {} if self._compression is None else self._compression.own_state()
 
     def figures(self) -> dict[str, Any]:
-        """As `CompressedSum.figures`, if gradients are compressed."""
+        """Return the epoch's traffic metrics if gradients are compressed."""
         return {} if self._compression is None else self._compression.figures()
 
     def close(self) -> None:
-        """Ends all threads."""
+        """Stop the reduction threads."""
         for group in self._groups:
             group.close()
 
-    def _cut(self) -> None:
+    def _rebuild_buckets(self) -> None:
         for group in self._groups:
             group.cut(self.sums.sums, self._size.nbytes)
 
 
-def _shared(grid: Grid, context: WorkerContext, apart: bool) -> list[tuple[tuple[int, ...], Transport]]:
-    """The ranks that share the parameters of a stage, then those that share slices, with a transport for each.
+def _create_groups(grid: Grid, context: WorkerContext, dedicated: bool) -> list[tuple[tuple[int, ...], Transport]]:
+    """Create the process groups for replicated and for sharded parameters. Collective.
 
-    apart: whether these are for nothing else. All ranks call it together.
+    With `dedicated`, each group gets separate connections.
     """
     rank, size = context.comm.rank, grid.size
     groups = [grid.stage(rank), grid.replicas(rank)] if grid.tensor > 1 else [grid.stage(rank)]
     groups = [ranks for ranks in groups if len(ranks) > 1]
-    if not apart:
+    if not dedicated:
         return [(ranks, Subgroup(context.comm, ranks)) for ranks in groups]
     # Rank r has the number k size + r in the k-th group.
     numbers = [tuple(k * size + r for r in ranks) for k, ranks in enumerate(groups)]

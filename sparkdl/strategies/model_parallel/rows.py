@@ -1,4 +1,4 @@
-"""How workers that share a microbatch exchange its rows and the slices of its features."""
+"""Collectives that convert activations between row-sharded and feature-sharded layouts."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ __all__ = ["RowExchange"]
 
 
 class RowExchange:
-    """A microbatch of N rows, of which each of T workers has some: those of the first worker come first.
+    """Tensor-parallel communication for a microbatch of N rows shared by T workers, in rank order.
 
-    A worker has either its own rows with all K features, (n, ..., K), or all rows with its slice of the features,
-    (N, ..., k). All workers call the same methods in the same order. seconds: what was spent here so far.
+    A worker holds either its local rows with all K features, (n, ..., K), or all rows with its feature shard, (N, ...,
+    k). All methods that communicate are collective and add their time to `seconds`.
     """
 
     def __init__(self, comm: Transport) -> None:
@@ -27,11 +27,11 @@ class RowExchange:
         self.seconds = 0.0
 
     def begin(self, counts: Sequence[int]) -> None:
-        """Goes on with a microbatch of which the workers have so many rows each."""
+        """Start a microbatch with the given number of rows on each worker."""
         self._ends = (0, *accumulate(counts))
 
     def gather(self, x: Array) -> Array:
-        """Own rows (n, ...) -> all rows (N, ...)."""
+        """Allgather local rows (n, ...) into all rows (N, ...)."""
         started, own = time.perf_counter(), self.own_rows
         whole = np.empty((self._ends[-1], *x.shape[1:]), x.dtype)
         whole[own] = x
@@ -40,49 +40,51 @@ class RowExchange:
         return whole
 
     def sum_rows(self, terms: Array) -> Array:
-        """One of T terms of all rows (N, ...), which is used up -> the sums of own rows (n, ...)."""
+        """Reduce-scatter partial sums (N, ...) into local rows (n, ...), overwriting the input."""
         started, terms = time.perf_counter(), np.ascontiguousarray(terms)
         own = reduce_scatter(self._comm, terms.reshape(-1), bounds=self._bounds(terms))
         self.seconds += time.perf_counter() - started
         rows = self.own_rows
-        return own.reshape(rows.stop - rows.start, *terms.shape[1:]).copy()  # the terms need not stay
+        return own.reshape(rows.stop - rows.start, *terms.shape[1:]).copy()  # lets the full array be freed
 
     def reduce(self, vec: Array, op: Literal["sum", "max"]) -> None:
-        """Reduces vec (N,) over the workers, in place: figures of all rows that each has of its slice."""
+        """Allreduce a per-row vector (N,) over the tensor-parallel group, in place."""
         started = time.perf_counter()
         allreduce(self._comm, vec, op, "recursive_doubling")
         self.seconds += time.perf_counter() - started
 
     @property
     def own_rows(self) -> slice:
-        """Where this worker's rows stand among all."""
+        """The range of this worker's rows within the microbatch."""
         return self._rows(self._comm.rank)
 
     def slice_of(self, width: int) -> slice:
-        """Returns this worker's slice of so many features."""
+        """Return this worker's shard of `width` features."""
         return self._slices(width)[self._comm.rank]
 
     def to_rows(self, y: Array, width: int) -> Array:
-        """All rows with a slice of the features (N, ..., k) -> own rows with all `width` features (n, ..., K)."""
+        """Convert a feature shard (N, ..., k) to local rows with all features (n, ..., width)."""
         own = self.own_rows
         whole = np.empty((own.stop - own.start, *y.shape[1:-1], width), y.dtype)
-        self._swap([y[self._rows(t)] for t in range(self._comm.size)], [whole[..., at] for at in self._slices(width)])
+        self._all_to_all(
+            [y[self._rows(t)] for t in range(self._comm.size)], [whole[..., at] for at in self._slices(width)]
+        )
         return whole
 
     def to_slices(self, y: Array) -> Array:
-        """Own rows with all features (n, ..., K) -> all rows with a slice of them (N, ..., k)."""
+        """Convert local rows with all features (n, ..., K) to a feature shard (N, ..., k)."""
         slices = self._slices(y.shape[-1])
         at = slices[self._comm.rank]
         whole = np.empty((self._ends[-1], *y.shape[1:-1], at.stop - at.start), y.dtype)
-        self._swap([y[..., each] for each in slices], [whole[self._rows(t)] for t in range(self._comm.size)])
+        self._all_to_all([y[..., each] for each in slices], [whole[self._rows(t)] for t in range(self._comm.size)])
         return whole
 
-    def _swap(self, sent: Sequence[Array], into: Sequence[Array]) -> None:
-        """Send the t-th array to worker t, and fill the t-th of `into` with what comes from there."""
+    def _all_to_all(self, sent: Sequence[Array], into: Sequence[Array]) -> None:
+        """Send `sent[t]` to worker t and receive `into[t]` from it."""
         started = time.perf_counter()
         parts = [np.ascontiguousarray(each).reshape(-1) for each in sent]
-        found = alltoallv(self._comm, parts, [place.size for place in into])
-        for place, part in zip(into, found, strict=True):
+        received = alltoallv(self._comm, parts, [place.size for place in into])
+        for place, part in zip(into, received, strict=True):
             place[...] = part.reshape(place.shape)
         self.seconds += time.perf_counter() - started
 
@@ -94,6 +96,6 @@ class RowExchange:
         return [slice(ends[t], ends[t + 1]) for t in range(self._comm.size)]
 
     def _bounds(self, whole: Array) -> tuple[int, ...]:
-        """The workers' rows in the flat array."""
+        """Return the offsets of each worker's rows in the flattened array."""
         size = whole.size // max(len(whole), 1)
         return tuple(end * size for end in self._ends)

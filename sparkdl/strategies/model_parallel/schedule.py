@@ -1,4 +1,4 @@
-"""In which order a worker of a pipeline makes its passes."""
+"""Pipeline schedules: the order of forward and backward passes on each stage."""
 
 from __future__ import annotations
 
@@ -17,17 +17,16 @@ class Work(NamedTuple):
 
 
 def gpipe(stage: int, stages: int, microbatches: int, chunks: int = 1) -> list[Work]:
-    """All forward passes, then all backward passes (Huang et al. 2019, arXiv:1811.06965)."""
+    """Schedule all forward passes, then all backward passes (Huang et al. 2019, arXiv:1811.06965)."""
     return _passes("forward", stages, microbatches, chunks) + _passes("backward", stages, microbatches, chunks)
 
 
 def one_f_one_b(stage: int, stages: int, microbatches: int, chunks: int = 1) -> list[Work]:
-    """One forward, one backward, in turn, once the pipeline is full (Narayanan et al. 2021, arXiv:2104.04473).
+    """Alternate forward and backward passes after a warm-up (Narayanan et al. 2021, arXiv:2104.04473).
 
-    Stage s, counted from 0, first makes 2 (S - 1 - s) forward passes, and (v - 1) S more with v chunks. It takes as
-    long as `gpipe` and holds at most one microbatch more than that, instead of all. Half as many passes would fill the
-    pipeline, but stages would wait while messages travel (Zhuang et al. 2022, arXiv:2211.05322). Several chunks need a
-    multiple of S microbatches; others are taken as by `gpipe`.
+    Stage s warms up with 2 (S - 1 - s) forward passes, plus (v - 1) S with v chunks, and holds at most one more
+    microbatch than that. Half the warm-up would fill the pipeline, but would not hide communication (Zhuang et al.
+    2022, arXiv:2211.05322). Interleaving needs a multiple of S microbatches and otherwise falls back to `gpipe`.
     """
     if chunks > 1 and microbatches % stages:
         return gpipe(stage, stages, microbatches, chunks)
@@ -45,7 +44,7 @@ PIPELINE_SCHEDULES: Mapping[str, Callable[[int, int, int, int], list[Work]]] = {
 
 
 def held_at_once(order: list[Work]) -> int:
-    """Returns how many passes wait for their backward pass at most."""
+    """Return the peak number of forward passes that await their backward pass."""
     held = most = 0
     for work in order:
         held += 1 if work.kind == "forward" else -1
@@ -54,14 +53,14 @@ def held_at_once(order: list[Work]) -> int:
 
 
 def idle_share(stages: int, microbatches: int, chunks: int = 1) -> float:
-    """Returns the share of a pass in which a worker waits, if all take equally long: (S - 1) / (v M + S - 1)."""
+    """Return the pipeline bubble fraction for balanced stages: (S - 1) / (v M + S - 1)."""
     return (stages - 1) / (chunks * microbatches + stages - 1)
 
 
 def _passes(kind: Literal["forward", "backward"], stages: int, microbatches: int, chunks: int) -> list[Work]:
-    """As many microbatches as there are stages go through the first chunk, then through the next; backward reversed.
+    """List the passes in one direction, taking groups of S microbatches through each chunk in turn.
 
-    All workers follow this order, so messages arrive in the order in which they are expected.
+    All stages use this order, so messages arrive in the order of the posted receives.
     """
     turns = range(chunks) if kind == "forward" else range(chunks - 1, -1, -1)
     return [

@@ -1,9 +1,8 @@
-"""Layers of which each of several workers has a slice of the weights.
+"""Tensor-parallel layers.
 
-The workers share a microbatch, and each has some of its rows. Before a sliced layer all of them get all rows, and after
-it each has its own rows again. So all other layers are data-parallel, as in Krizhevsky 2014 (arXiv:1404.5997), and
-nothing is computed twice. Where two dense layers follow each other, the first has a slice of its outputs and the second
-one of its inputs; no message is sent between them (Shoeybi et al. 2019, arXiv:1909.08053).
+Workers gather all rows of a microbatch before a sharded layer and return to their local rows after it, so other layers
+are data-parallel (Krizhevsky 2014, arXiv:1404.5997). Two consecutive dense layers form a column-parallel and
+row-parallel pair with no communication between them (Shoeybi et al. 2019, arXiv:1909.08053).
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ __all__ = ["HeadSlice", "InputSlice", "JoinedFeatures", "OutputSlice", "SlicedBl
 
 @dataclass(frozen=True)
 class OutputSlice(Layer):
-    """A slice of the outputs of a layer: own rows x (n, ...) -> all rows (N, ..., k). `layer` has that many units."""
+    """A column-parallel layer with k local units: local rows (n, ...) -> feature shard (N, ..., k)."""
 
     layer: Layer
 
@@ -58,9 +57,9 @@ class OutputSlice(Layer):
 
 @dataclass(frozen=True)
 class InputSlice(Layer):
-    """A layer over a slice of its inputs: all rows x (N, ..., k) -> own rows (n, ..., units).
+    """A row-parallel layer: feature shard (N, ..., k) -> local rows (n, ..., units).
 
-    `layer` has no bias: that is added to the sum over all slices.
+    `layer` has no bias, because the bias is added once after the reduction.
     """
 
     layer: Dense | Conv2D
@@ -90,7 +89,7 @@ class InputSlice(Layer):
 
 @dataclass(frozen=True)
 class JoinedFeatures(Layer):
-    """All rows with a slice of the features (N, ..., k) -> own rows with all `width` features (n, ..., width)."""
+    """Converts a feature shard (N, ..., k) to local rows with all features (n, ..., width)."""
 
     width: int
 
@@ -108,14 +107,14 @@ class JoinedFeatures(Layer):
 
 class _HeadCache(NamedTuple):
     inner: Any
-    keep: Array | None  # of own rows
+    keep: Array | None  # padding mask of the local rows
 
 
 @dataclass(frozen=True)
 class HeadSlice(Layer):
-    """Some heads of an attention layer over all rows: own rows x (n, T, D) -> own rows (n, T, D).
+    """Head-parallel attention: local rows (n, T, D) -> local rows (n, T, D).
 
-    `whole` has all heads, of which this worker has `heads`, k wide together: W (D, 3 k), b (3 k,), Wo (k, D), bo (D,).
+    This worker computes `heads` of the heads in `whole`, of total width k: W (D, 3 k), b (3 k,), Wo (k, D), bo (D,).
     """
 
     whole: MultiHeadAttention
@@ -136,10 +135,10 @@ class HeadSlice(Layer):
         return marked(y, keep, self.whole.mask_value), cache
 
     def attend(self, p: Params, x: Array, keep: Array | None, ctx: Ctx) -> tuple[Array, Any]:
-        """As `MultiHeadAttention.attend`."""
+        """Apply the local heads to all rows under the padding mask `keep`, and sum over the workers."""
         assert ctx.exchange.rows is not None
         steps = None if keep is None else ctx.exchange.rows.gather(keep.astype(np.uint8)).astype(bool)
-        terms, cache = self._own.attend(_without_bias(p), ctx.exchange.rows.gather(x), steps, ctx)
+        terms, cache = self._local_attention.attend(_without_bias(p), ctx.exchange.rows.gather(x), steps, ctx)
         y = ctx.exchange.rows.sum_rows(terms)
         if self.whole.bias:
             y += p["bo"]
@@ -149,17 +148,17 @@ class HeadSlice(Layer):
         assert ctx.exchange.rows is not None
         if self.whole.bias:
             g["bo"] += marked(dy, cache.keep, 0).sum(axis=(0, 1))
-        dx = self._own.backward(_without_bias(p), cache.inner, ctx.exchange.rows.gather(dy), g, ctx)
+        dx = self._local_attention.backward(_without_bias(p), cache.inner, ctx.exchange.rows.gather(dy), g, ctx)
         return ctx.exchange.rows.sum_rows(dx) if ctx.dx else dy
 
     @property
-    def _own(self) -> MultiHeadAttention:
+    def _local_attention(self) -> MultiHeadAttention:
         return replace(self.whole, heads=self.heads)
 
 
 @dataclass(frozen=True)
 class SlicedBlock(Container):
-    """A transformer block with other layers for its parts."""
+    """A transformer block whose attention and MLP are replaced by tensor-parallel layers."""
 
     block: TransformerBlock
     parts: tuple[tuple[str, Layer], ...]
@@ -179,5 +178,5 @@ class SlicedBlock(Container):
 
 
 def _without_bias(p: Params) -> Params:
-    """The parameters but for the bias of the outputs, which is added to their sum."""
+    """Drop the output bias, which is added once after the reduction."""
     return {name: value for name, value in p.items() if name != "bo"}

@@ -1,4 +1,4 @@
-"""Which layers are split over workers that share their microbatches, and what each worker has of them."""
+"""Conversion of a sequence of layers to tensor-parallel layers."""
 
 from __future__ import annotations
 
@@ -39,48 +39,50 @@ from sparkdl.strategies.model_parallel.stage import Section
 __all__ = ["Splitting", "split_names"]
 
 OUTPUTS: dict[type[Layer], str] = {Dense: "units", Embedding: "dim", Conv2D: "filters"}
-"""Layers of which a worker can have some of the outputs, and the field that counts these."""
+"""Layers that can be sharded by output, with the field that holds their output width."""
 HEADS: tuple[type[Layer], ...] = (MultiHeadAttention, TransformerBlock)
 BY_FEATURE = (ELU, GELU, AvgPool2D, BatchNorm, Dropout, GlobalAvgPool, HardSwish, LeakyReLU, MaxPool2D, ReLU, SiLU)
 BY_FEATURE += (Sigmoid, Softplus, Tanh)  # type: ignore[assignment]
-"""Layers that compute each feature by itself: a slice of the features passes through them as it is."""
-SHARE = 0.01  # of a model's parameters
+"""Layers that treat features independently and can therefore run on a feature shard."""
+SHARE = 0.01  # fraction of the model's parameters from which a layer is sharded by default
 
 
 def split_names(children: Sequence[Child], patterns: Sequence[str], count: int) -> frozenset[str]:
-    """Returns which layers are split over `count` workers: those whose names match a pattern, as "dense_*".
+    """Select the layers to shard over `count` workers by glob patterns such as "dense_*".
 
-    Without patterns, all that can be split and have at least SHARE of the parameters, but for convolutions: their
-    outputs take more bytes than their weights. Errors: ConfigError where a pattern names a layer that cannot be split,
-    or nothing is.
+    Without patterns, select every shardable layer with at least 1% of the parameters, except convolutions, whose
+    activations are larger than their weights.
+
+    Raises:
+        ConfigError: If a pattern matches a layer that cannot be sharded, or if no layer is selected.
     """
     kinds = ", ".join(kind.__name__ for kind in (*OUTPUTS, *HEADS))
     least = SHARE * sum(layer.cost(in_shape).parameters for _, layer, in_shape in children)
     chosen = set[str]()
     for name, layer, in_shape in children:
-        pieces, named = _pieces(layer, in_shape), any(fnmatchcase(name, pattern) for pattern in patterns)
+        pieces, named = _count_max_shards(layer, in_shape), any(fnmatchcase(name, pattern) for pattern in patterns)
         if named and pieces < count:
             raise ConfigError(
                 f"strategy.split names {name}, a {type(layer).__name__} that "
                 f"{f'has {pieces} outputs or heads' if pieces else 'cannot be split'}, for strategy.tensor = {count} "
-                f"workers. What can be split are {kinds}. Leave it out."
+                f"workers. Remove it from strategy.split. Supported layer types: {kinds}."
             )
         large = pieces >= count and layer.cost(in_shape).parameters >= least and not isinstance(layer, Conv2D)
         if named or (large and not patterns):
             chosen.add(name)
     if not chosen:
-        found = f"strategy.split = {list(patterns)} names none" if patterns else "this net has none that matter"
+        problem = f"strategy.split = {list(patterns)} matches none" if patterns else "the network has no large one"
         raise ConfigError(
-            f"strategy.tensor = {count} splits {kinds} layers, and {found}. Raise strategy.pipeline instead."
+            f"strategy.tensor = {count} splits {kinds} layers, and {problem}. Raise strategy.pipeline instead."
         )
     return frozenset(chosen)
 
 
 @dataclass
 class Splitting:
-    """Consecutive layers as worker `number` of `count` has them: `named`, and `slices` of their parameters by name.
+    """Builds the tensor-parallel layers (`named`) and parameter `slices` of worker `number` out of `count`.
 
-    `add` and `finish` make them. The first layer takes, and the last one gives, own rows with all features.
+    After `finish`, the layers take and return local rows with all features.
     """
 
     number: int
@@ -88,17 +90,17 @@ class Splitting:
     prefix: str = ""
     named: list[tuple[str, Layer]] = field(default_factory=list)
     slices: dict[str, ParameterSlice] = field(default_factory=dict)
-    _width: int = 0  # of the features that are in slices at this point, in all; 0: they are not
+    _width: int = 0  # full width of the currently sharded features, or 0 if they are not sharded
 
     def add(self, children: Iterable[Child], names: frozenset[str]) -> None:
-        """Adds layers, of which those that are named are split."""
+        """Append layers, sharding those listed in `names`."""
         for name, layer, in_shape in children:
             widens = name in names and layer.out_shape(in_shape)[-1] > self._width
-            if self._width and _sums_inputs(layer) and not widens:  # or terms would be larger than what they are of
-                self._end_pair(name, layer)
-            elif self._width and _is_by_feature(layer):
+            if self._width and _sums_inputs(layer) and not widens:  # widening would enlarge the reduction
+                self._add_row_parallel(name, layer)
+            elif self._width and _is_featurewise(layer):
                 self.named.append((name, layer))
-                self._note(name, layer.specs(in_shape), (..., self._own(self._width)))
+                self._record_slices(name, layer.specs(in_shape), (..., self._local_range(self._width)))
             else:
                 self.finish(name)
                 if name not in names:
@@ -106,30 +108,30 @@ class Splitting:
                 elif isinstance(layer, HEADS):
                     self._add_heads(name, layer, in_shape)
                 else:
-                    self._begin_pair(name, layer, in_shape)
+                    self._add_column_parallel(name, layer, in_shape)
 
     @property
     def sliced(self) -> bool:
-        """Whether each worker has a slice of the features here."""
+        """Whether the output of the last appended layer is sharded by feature."""
         return self._width > 0
 
     def finish(self, name: str) -> None:
-        """Brings the features together again, if they are in slices, before the layer of this name."""
+        """Append a layer that gathers sharded features, if needed, before the layer called `name`."""
         if self._width:
             self.named.append((f"{name} input", JoinedFeatures(self._width)))
             self._width = 0
 
-    def _begin_pair(self, name: str, layer: Layer, in_shape: Shape) -> None:
+    def _add_column_parallel(self, name: str, layer: Layer, in_shape: Shape) -> None:
         self._width = layer.out_shape(in_shape)[-1]
-        at = self._own(self._width)
+        at = self._local_range(self._width)
         narrow = replace(layer, **{OUTPUTS[type(layer)]: at.stop - at.start})  # type: ignore[type-var]
         self.named.append((name, OutputSlice(narrow)))
-        self._note(name, layer.specs(in_shape), (..., at))
+        self._record_slices(name, layer.specs(in_shape), (..., at))
 
-    def _end_pair(self, name: str, layer: Layer) -> None:
+    def _add_row_parallel(self, name: str, layer: Layer) -> None:
         assert isinstance(layer, Dense | Conv2D)
         self.named.append((name, InputSlice(replace(layer, bias=False), layer.bias)))
-        self._note(name, ["W"], (..., self._own(self._width), slice(None)))
+        self._record_slices(name, ["W"], (..., self._local_range(self._width), slice(None)))
         self._width = 0
 
     def _add_heads(self, name: str, layer: Layer, in_shape: Shape) -> None:
@@ -146,34 +148,36 @@ class Splitting:
             self.slices |= inner.slices | mlp.slices
             return
         assert isinstance(layer, MultiHeadAttention)
-        at, each = self._own(layer.heads), width // layer.heads
+        at, each = self._local_range(layer.heads), width // layer.heads
         self.named.append((name, HeadSlice(layer, at.stop - at.start)))
-        self._note(name, ["W"], (..., at, slice(None)), (width, 3, layer.heads, each))
-        self._note(name, ["Wo"], (at,), (layer.heads, each, width))
+        self._record_slices(name, ["W"], (..., at, slice(None)), (width, 3, layer.heads, each))
+        self._record_slices(name, ["Wo"], (at,), (layer.heads, each, width))
         if layer.bias:
-            self._note(name, ["b"], (..., at, slice(None)), (3, layer.heads, each))
+            self._record_slices(name, ["b"], (..., at, slice(None)), (3, layer.heads, each))
 
-    def _note(self, name: str, keys: Iterable[str], at: tuple[object, ...], shape: Shape | None = None) -> None:
+    def _record_slices(
+        self, name: str, keys: Iterable[str], at: tuple[object, ...], shape: Shape | None = None
+    ) -> None:
         for key in keys:
             self.slices[f"{self.prefix}{name}/{key}"] = ParameterSlice(at, shape)
 
-    def _own(self, size: int) -> slice:
+    def _local_range(self, size: int) -> slice:
         ends = cuts(size, self.count)
         return slice(ends[self.number], ends[self.number + 1])
 
 
 def _sums_inputs(layer: Layer) -> bool:
-    """Whether the outputs are sums over the inputs, of which each worker can have some."""
+    """Return whether a layer is linear in its input features and can be row-parallel."""
     return isinstance(layer, Dense) or (isinstance(layer, Conv2D) and layer.groups == 1)
 
 
-def _is_by_feature(layer: Layer) -> bool:
-    """Whether a slice of the features can pass through the layer: not where a mark in all of them has a meaning."""
+def _is_featurewise(layer: Layer) -> bool:
+    """Return whether a layer can run on a feature shard. Masking needs all features."""
     return isinstance(layer, BY_FEATURE) and getattr(layer, "mask_value", None) is None
 
 
-def _pieces(layer: Layer, in_shape: Shape) -> int:
-    """Into how many slices a layer can be cut; 0: it cannot."""
+def _count_max_shards(layer: Layer, in_shape: Shape) -> int:
+    """Return the maximum number of shards of a layer, or 0 if it cannot be sharded."""
     if isinstance(layer, MultiHeadAttention | TransformerBlock):
         return layer.heads
     if type(layer) not in OUTPUTS or (isinstance(layer, Conv2D) and layer.groups != 1):

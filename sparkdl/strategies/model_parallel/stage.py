@@ -1,4 +1,4 @@
-"""What one rank holds of a model: some consecutive layers of a chain, or slices of them."""
+"""The model partition of one rank."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = ["Section", "Stage"]
 
 @dataclass(frozen=True)
 class Section(Container):
-    """Consecutive layers of a `Sequential`, under the names that they have there."""
+    """Consecutive layers of a `Sequential`, with their original names."""
 
     named: tuple[tuple[str, Layer], ...]
 
@@ -46,11 +46,13 @@ class Section(Container):
 
 @dataclass(frozen=True)
 class Stage:
-    """What a rank computes of a model: one or several chunks of its layers, in the order of the model.
+    """The chunks of layers that one rank computes, in network order.
 
-    chunks: each with the in_shape of its samples; it maps x (N, *in_shape) to the input of what follows. slices: which
-    ones of the model's parameters the rank has, by name, where they are not whole. sliced: whether the rank has the
-    outputs of the net for all rows that are shared, but of some classes alone (see `SlicedCrossEntropy`).
+    Attributes:
+        chunks: Each chunk with its input sample shape.
+        model: The full model.
+        slices: This rank's slice of each tensor-parallel parameter, by name.
+        sliced: Whether the network's logits stay sharded by class.
     """
 
     chunks: tuple[tuple[Section, Shape], ...]
@@ -60,12 +62,12 @@ class Stage:
 
     @cached_property
     def layout(self) -> Layout:
-        """The places of this rank's parameters in a vector of their own.
+        """The layout of this rank's flat parameter vector.
 
-        Slices come after the others, which so have the same places on all ranks of the stage.
+        Sharded parameters come last, so replicated parameters have the same offsets on all ranks of the stage.
         """
-        found = [item for net, in_shape in self.chunks for item in net.specs(in_shape).items()]
-        specs = dict(sorted(found, key=lambda item: item[0] in self.slices))
+        named_specs = [item for net, in_shape in self.chunks for item in net.specs(in_shape).items()]
+        specs = dict(sorted(named_specs, key=lambda item: item[0] in self.slices))
         known: Mapping[str, Array] = self.model.constants or {}
         frozen = {name: known[name] for name in specs if name in known}
         for name in frozen.keys() & self.slices.keys():
@@ -74,25 +76,25 @@ class Stage:
 
     @property
     def parts(self) -> tuple[list[Segment], list[Segment]]:
-        """The parameters that all ranks of the stage have in common, and those of which this one has slices."""
+        """The segments of the replicated parameters and of the tensor-parallel parameters."""
         segments = self.layout.segments
         return [s for s in segments if s.name not in self.slices], [s for s in segments if s.name in self.slices]
 
     def in_shape(self, chunk: int) -> Shape:
-        """Returns the shape of one sample that a chunk takes."""
+        """Return a chunk's input sample shape."""
         return self.chunks[chunk][1]
 
     def out_shape(self, chunk: int) -> Shape:
-        """Returns the shape of one sample that a chunk gives."""
+        """Return a chunk's output sample shape."""
         net, in_shape = self.chunks[chunk]
         return net.out_shape(in_shape)
 
     def forward(self, params: Array, chunk: int, x: Array, ctx: Ctx) -> tuple[Array, Any]:
-        """As `Model.forward`, through one chunk."""
+        """Run the forward pass of one chunk and return its output and cache."""
         return run_forward(self.chunks[chunk][0], self.layout.tree(params), x, ctx)
 
     def backward(self, params: Array, chunk: int, cache: Any, dy: Array, grad: Array, ctx: Ctx, first: bool) -> Array:
-        """As `Model.backward`, through one chunk; `first` is for the gradients of that alone."""
+        """Run the backward pass of one chunk. `first` overwrites its gradients instead of accumulating."""
         net = self.chunks[chunk][0]
         tree = self.layout.tree(grad)
         g = Gradients({name: tree[name] for name, _ in net.named if name in tree}, fresh=first)

@@ -1,4 +1,4 @@
-"""Model parallelism: a model is spread over several workers, each of which holds a part of it."""
+"""The model-parallel strategy."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from sparkdl.distributed.reduce.reduction import from_zero
 from sparkdl.distributed.state_parts import StateParts
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import COUNT, NATURAL, NON_NEGATIVE
-from sparkdl.optim.rule import ElementwiseRule
 from sparkdl.simulate import SimulatedMode, SimulatedPipeline
 from sparkdl.strategies.base import Strategy
+from sparkdl.strategies.compatibility import check_compatibility, check_fit
 from sparkdl.strategies.model_parallel.choice import counted_step_s, free_memory
 from sparkdl.strategies.model_parallel.division import Division
 from sparkdl.strategies.model_parallel.grid import Grid
@@ -37,33 +37,33 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class ModelParallel(PeerStrategy):
-    """Spreads a `Sequential` over `pipeline` x `tensor` workers; the other workers are replicas of these.
+    """Partition a `Sequential` with pipeline and tensor parallelism.
 
-    Each worker holds weights, gradients and optimizer slots of its own part alone. The layers are cut into `pipeline`
-    stages, or with "auto" into as many as should train fastest within the workers' memory, by counted operations. A
-    minibatch goes through them in `microbatches`, so that all stages compute at the same time. Within a stage `tensor`
-    workers have a slice of each large layer, and are data-parallel in the others. The result equals that of one worker
-    to rounding. But BatchNorm normalises each worker's part of a microbatch by itself, and dropout draws other numbers.
+    One replica spans `pipeline * tensor` workers; additional workers form data-parallel replicas. Each worker stores
+    only the weights, gradients and optimizer state of its partition. The result equals single-worker training up to
+    rounding, except that batch normalization works per local microbatch and dropout masks depend on the grid.
 
-    microbatches: parts of each replica's minibatch; 0 takes at most 4 for each stage, and fewer where these would have
-    less than 8 rows, or so little to compute that more of them cost more time than they save. schedule:
-    "1f1b" holds few microbatches at a time, "gpipe" all. chunks: parts of the net that each stage has. With several,
-    microbatches go round the stages as often, which wait less and send more. recompute: keep only the input of a
-    microbatch, and make its forward pass again before the backward pass. cuts: names of the layers at which the second
-    and later stages begin; without them stages are cut so that the slowest is as fast as it can be. memory_gb: what a
-    worker may need for weights, gradients, slots and activations; 0 does not look. split: names of the layers that are
-    split, as "dense_*"; without them all that can be and have a hundredth of the parameters, but for convolutions.
+    Args:
+        pipeline: Number of stages. "auto" picks the fastest number that fits in memory, estimated from FLOP counts.
+        tensor: Number of tensor-parallel workers per stage.
+        microbatches: Microbatches per minibatch. 0 picks up to 4 per stage (1 if asynchronous), each with at least 8
+            rows and enough work to outweigh its overhead.
+        schedule: "1f1b" keeps the activations of few microbatches, and "gpipe" keeps all.
+        recompute: Recompute activations before the backward pass instead of storing them.
+        chunks: Interleaved layer chunks per stage. More chunks shrink the pipeline bubble but send more messages.
+        cuts: Names of the layers that start the second and later stages. By default the stages are balanced.
+        memory_gb: Limit per worker for weights, gradients, optimizer state and activations. 0 disables the check.
+        split: Glob patterns of the tensor-parallel layers. Defaults to all supported layers, except convolutions, that
+            hold at least 1% of the parameters.
+        asynchronous: Do not drain the pipeline between minibatches (PipeDream; Harlap et al. 2018, arXiv:1806.03377).
+            The weights of stage s out of S are then stale by ceil((S - 1 - s) / microbatches) steps, which changes the
+            result.
+        bucket_mb: Size in MiB of the gradient buckets that replicas reduce during the last backward pass. 0 disables
+            the overlap, and None tunes the size during the first steps.
+        compressor: Compressor for the gradients that replicas exchange.
 
-    asynchronous: stages do not wait for the end of a minibatch. Each updates its weights as soon as it has the gradient
-    of one, while the next ones are under way (PipeDream: Harlap et al. 2018, arXiv:1806.03377). So these see weights
-    that lack the last ceil((S - 1 - s) / microbatches) updates in stage s of S, counted from 0, and the result is not
-    that of one worker. At the end of an epoch, and before a checkpoint, all stages wait for each other. Without
-    a number of microbatches there is then one for each stage: more would not make them wait less.
-
-    bucket_mb: gradients that several workers sum leave in buckets of so many MiB while the last microbatch still goes
-    back; 0 does without; None tries a few sizes in the first steps. compressor: how these gradients travel, in one
-    message after the pass; what a message leaves out is added to the next (see `comm.compress`). Both do the same for
-    asynchronous stages.
+    Raises:
+        ConfigError: If two options are incompatible.
     """
 
     pipeline: int | Literal["auto"] = field(default=2, metadata={**COUNT, "word": "auto"})
@@ -83,37 +83,18 @@ class ModelParallel(PeerStrategy):
         super().__post_init__()
         object.__setattr__(self, "cuts", tuple(self.cuts))
         object.__setattr__(self, "split", tuple(self.split))
-        if self.cuts and self.pipeline == "auto":
-            raise InvalidValueError(
-                f"cuts says where the stages begin, so pipeline is {len(self.cuts) + 1}. Write that in place of "
-                '"auto", or leave cuts out.'
-            )
-        if self.chunks > 1 and self.pipeline == 1:
-            raise InvalidValueError(
-                f"chunks = {self.chunks} are parts of stages, and pipeline is 1. Raise pipeline, or leave it out."
-            )
         if self.schedule not in PIPELINE_SCHEDULES:
             raise InvalidValueError(f"schedule must be one of {', '.join(PIPELINE_SCHEDULES)}; got {self.schedule!r}.")
 
-        idle = [n for n, usual in (("schedule", "1f1b"), ("chunks", 1)) if getattr(self, n) != usual]
-        if self.asynchronous and idle:
-            raise InvalidValueError(
-                f"asynchronous stages never wait for the end of a minibatch; {idle[0]} = {getattr(self, idle[0])!r} "
-                "arranges how others do. Leave one of them out."
-            )
-        if self.bucket_mb and self.compressor != Uncompressed():
-            raise InvalidValueError(
-                f"compressor sends gradients in one message after the pass, and bucket_mb = {self.bucket_mb:g} in "
-                "several before its end. Leave one of them out."
-            )
+        check_compatibility(self)
 
     @property
     def stages(self) -> int:
-        """The number of stages; 1 where it is not known yet."""
+        """The number of pipeline stages, or 1 while "auto" is unresolved."""
         return 1 if self.pipeline == "auto" else self.pipeline
 
     def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
-        """As `PeerStrategy.plan`; one replica where neither the user nor the slots say how many."""
+        """Resolve the worker count, defaulting to one replica if unknown. See `Strategy.plan`."""
         replica = self.stages * self.tensor
         if slots.tasks is not None and slots.tasks < replica and not slots.dynamic and self.few_slots == "run":
             raise ConfigError(
@@ -125,22 +106,17 @@ class ModelParallel(PeerStrategy):
         return strategy, workers or (replica if strategy is self and self.pipeline != "auto" else 0)
 
     def workers_within(self, slots: int) -> int:
-        """As `PeerStrategy.workers_within`: whole replicas of the model."""
+        """Round the number of task slots down to complete model replicas."""
         return slots - slots % (self.stages * self.tensor)
 
     def placement(self, workers: int) -> Placement:
-        """As `Strategy.placement`: the workers of first stages read rows. Errors: ConfigError."""
+        """Assign data shards to the first-stage workers. See `Strategy.placement`."""
         return self._grid(workers).placement()
 
     def check(self, task: Task, workers: int) -> None:
-        """As `PeerStrategy.check`: the net must have so many stages, in the memory that there is."""
-        if task.teacher is not None:
-            raise ConfigError(
-                'strategy.name = "model_parallel" has no worker with the whole net, which learning from a teacher '
-                'needs. Take "allreduce".'
-            )
-        self._check_settings(task)
-        division = self._division(task, workers)
+        """Raise ConfigError unless the network can be partitioned within the memory limit."""
+        check_fit(self, task)
+        division = self._partition(task, workers)
         self._check_compressor(division)
         for number in range(self.stages):
             stage = division.stage(number)
@@ -148,11 +124,11 @@ class ModelParallel(PeerStrategy):
             log.info("stage %d: %s, %s parameters", number, layers, f"{stage.layout.size:,}")
 
     def state_parts(self, task: Task, workers: int) -> StateParts:
-        """As `PeerStrategy.state_parts`: each rank holds its part."""
-        return self._division(task, workers).parts()
+        """Return the model partition of each rank."""
+        return self._partition(task, workers).parts()
 
     def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
-        """As `PeerStrategy.train`, once it is known in how many stages."""
+        """Resolve `pipeline="auto"` and train. See `Strategy.train`."""
         if self.pipeline != "auto":
             super().train(loop, shards, backend)
             return
@@ -169,81 +145,81 @@ class ModelParallel(PeerStrategy):
             chosen.train(loop, shards, backend)
 
     def for_task(self, task: Task, workers: int) -> ModelParallel:
-        """Returns the strategy with a number of stages: itself, or the one that should train fastest.
+        """Resolve `pipeline="auto"` to the number of stages with the lowest estimated step time.
 
-        Errors: ConfigError where no number of stages that divides the workers goes.
+        Args:
+            task: The specification of the fit.
+            workers: Total number of workers.
+
+        Returns:
+            A strategy with a fixed number of stages.
+
+        Raises:
+            ConfigError: If no stage count both divides the workers and fits in memory.
         """
         if self.pipeline != "auto":
             return self
-        self._check_settings(task)
-        self._grid(workers)  # which the user's slices must fill
+        check_fit(self, task)
+        self._grid(workers)  # checks that `tensor` divides the workers
         least = 1 + (self.chunks > 1)
         most = Division(task, Grid(1, least), chunks=self.chunks).most_stages
-        rows, found = task.training.batch_size * task.training.accumulate / workers, dict[float, ModelParallel]()
+        rows, by_step_time = task.training.batch_size * task.training.accumulate / workers, dict[float, ModelParallel]()
         for stages in range(least, min(most, workers) + 1):
             strategy = replace(self, pipeline=stages)
-            if workers % (stages * self.tensor) == 0 and (division := strategy._division(task, workers)).fits:
-                mode = strategy._simulated(division, workers, rows, division.counted)
-                found.setdefault(counted_step_s(division, mode), replace(strategy, cuts=division.found_cuts))
-        if not found:
-            raise self._fits_nowhere(task, workers, range(least, most + 1))
-        return found[min(found)]
+            if workers % (stages * self.tensor) == 0 and (division := strategy._partition(task, workers)).fits:
+                mode = strategy._describe_pipeline(division, workers, rows, division.counted)
+                by_step_time.setdefault(counted_step_s(division, mode), replace(strategy, cuts=division.found_cuts))
+        if not by_step_time:
+            raise self._make_memory_error(task, workers, range(least, most + 1))
+        return by_step_time[min(by_step_time)]
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
-        """As `PeerStrategy.steps`."""
-        division = self._division(context.task, context.comm.size)
+        """Create the model-parallel step implementation for one rank."""
+        division = self._partition(context.task, context.comm.size)
         return ModelParallelSteps(division, context, self.recompute, self.bucket_mb, self.compressor)
 
     def simulated(self, workers: int) -> SimulatedMode:
-        """As `Strategy.simulated`."""
+        """Describe a balanced pipeline to the performance simulator. See `Strategy.simulated`."""
         bucket_bytes = None if self.bucket_mb is None else self.bucket_mb * MIB
         return SimulatedPipeline(
             self.stages, self.microbatches, self.tensor, self.asynchronous, bucket_bytes, self.compressor
         )
 
     def simulated_for(self, task: Task, workers: int, rows: float, seconds: Mapping[str, float]) -> SimulatedMode:
-        """As `simulated`, with the stages of this task.
+        """Describe the actual stages of a model to the performance simulator.
 
-        rows: of a minibatch, for each worker. seconds: of the net's layers, by name, as far as they are known. Errors:
-        ConfigError where the model cannot be divided so.
+        Args:
+            task: The specification of the fit.
+            workers: Total number of workers.
+            rows: Minibatch rows per worker.
+            seconds: Measured time of each layer by name. May be empty.
+
+        Returns:
+            The simulator's model of this pipeline.
+
+        Raises:
+            ConfigError: If the model cannot be partitioned.
         """
-        return self._simulated(self._division(task, workers), workers, rows, seconds)
+        return self._describe_pipeline(self._partition(task, workers), workers, rows, seconds)
 
-    def _simulated(self, division: Division, workers: int, rows: float, seconds: Mapping[str, float]) -> SimulatedMode:
+    def _describe_pipeline(
+        self, division: Division, workers: int, rows: float, seconds: Mapping[str, float]
+    ) -> SimulatedMode:
         task, mode = division.task, self.simulated(workers)
         assert isinstance(mode, SimulatedPipeline)
         count, loads = division.microbatches_of_update, division.loads(seconds) if seconds else ()
         message_bytes = division.largest_message * rows * self.stages / count * np.dtype(task.training.dtype).itemsize
         return replace(mode, microbatches=count, loads=loads, message_bytes=message_bytes)
 
-    def _check_settings(self, task: Task) -> None:
-        """Raises ConfigError for settings of the task that do not go with this mode."""
-        if self.tensor > 1 and not isinstance(task.optimizer, ElementwiseRule):
-            raise ConfigError(
-                f"optimizer {type(task.optimizer).__name__} looks at whole tensors, of which workers have slices where "
-                f"strategy.tensor = {self.tensor}. Take another, such as adam, or raise strategy.pipeline instead."
-            )
-        if self.asynchronous and self.pipeline != 1 and task.training.clip.norm is not None:
-            raise ConfigError(
-                "training.clip_norm needs the whole gradient at once, and asynchronous stages have their parts of it "
-                "one after the other. Take training.clip_value, or strategy.asynchronous = false."
-            )
-        if self.asynchronous and self.pipeline != 1 and task.training.on_nonfinite == "skip":
-            raise ConfigError(
-                'training.on_nonfinite = "skip" leaves out an update on all stages, and asynchronous ones make theirs '
-                'without the others. Take "error", or strategy.asynchronous = false.'
-            )
-
     def _check_compressor(self, division: Division) -> None:
-        """Warns of a compressor that moves more bytes than it saves. Errors: ConfigError where it has nothing to do."""
+        """Reject a compressor without replicas, and warn if it would increase the traffic."""
         grid, training = division.grid, division.task.training
         if self.compressor == Uncompressed():
             return
         if grid.data * grid.tensor == 1:
             raise ConfigError(
-                f"strategy.compressor is for gradients that replicas of the model sum, and training.workers = "
-                f"{grid.size} with strategy.pipeline = {grid.pipeline} are one replica. Take {2 * grid.size} workers, "
-                "or leave compressor out."
+                f"strategy.compressor requires at least two model replicas, but {grid.size} workers with "
+                f"strategy.pipeline = {grid.pipeline} are one replica. Use {2 * grid.size} workers or no compressor."
             )
         itemsize = np.dtype(training.dtype).itemsize
         for stage in map(division.stage, range(grid.pipeline)):
@@ -254,25 +230,25 @@ class ModelParallel(PeerStrategy):
                     log.warning("strategy.compressor: %s", warning)
                     return
 
-    def _fits_nowhere(self, task: Task, workers: int, counts: range) -> ConfigError:
-        """What to say where these workers can have no number of stages."""
+    def _make_memory_error(self, task: Task, workers: int, counts: range) -> ConfigError:
+        """Build the error for a model that fits in memory with no available stage count."""
         doubled = [n for n in counts if n & (n - 1) == 0]
-        fitting = (n for n in doubled if replace(self, pipeline=n)._division(task, n * self.tensor).fits)
+        fitting = (n for n in doubled if replace(self, pipeline=n)._partition(task, n * self.tensor).fits)
         least = next(fitting, None)
         if least is None:
             return ConfigError(
-                f"a worker may take {self.memory_gb:.3g} GB, which is too little for its part of the model, in however "
-                "many stages. Give workers more memory, or lower training.batch_size."
+                f"The model does not fit in {self.memory_gb:.3g} GB per worker with any number of "
+                "stages. Give workers more memory, or lower training.batch_size."
             )
         return ConfigError(
             f'strategy.pipeline = "auto" finds no number of stages for {workers} workers of {self.memory_gb:.3g} GB. '
-            f"Take {least * self.tensor} workers, or a multiple of that."
+            f"Use {least * self.tensor} workers, or a multiple of that."
         )
 
     def _grid(self, workers: int) -> Grid:
         return Grid.over(workers, self.stages, self.tensor)
 
-    def _division(self, task: Task, workers: int) -> Division:
+    def _partition(self, task: Task, workers: int) -> Division:
         division = Division(
             task,
             self._grid(workers),

@@ -1,4 +1,4 @@
-"""One rank's steps where a model is spread over several ranks."""
+"""The training step of one model-parallel rank."""
 
 from __future__ import annotations
 
@@ -25,12 +25,10 @@ __all__ = ["ModelParallelSteps"]
 
 
 class ModelParallelSteps(WorkerSteps):
-    """The steps of one rank, which holds parameters, gradients and slots of its own stage alone.
+    """Steps on a rank that holds one partition of the model.
 
-    An update: the passes of all microbatches; a sum of the minibatch's few figures over all ranks; a sum of the
-    gradients over the replicas of the stage, which may begin during the last backward pass; a sum for the norm of the
-    whole gradient; the optimizer's rule. Asynchronous stages do all this without the others: theirs is the norm of
-    their own part.
+    A step runs all microbatches, reduces the loss over all ranks, reduces the gradients over the stage's replicas,
+    computes the global gradient norm and applies the optimizer. Asynchronous stages reduce only within the stage.
     """
 
     def __init__(
@@ -45,16 +43,20 @@ class ModelParallelSteps(WorkerSteps):
         grid, rank = division.grid, context.comm.rank
         self._recompute = recompute
         stage = division.stage(*grid.place(rank)[1:])
-        self._busy = np.zeros((grid.pipeline, 2))  # seconds by stage: in which it computed, and of its passes in all
-        # The ranks that make an update together.
-        self._together: Transport = Subgroup(context.comm, grid.stage(rank)) if division.asynchronous else context.comm
-        self._reduction = StageReduction(division, context, self._together, bucket_mb, compressor)
-        context.own = {}  # has been read, and is as large as what all workers of the stage remember
+        self._busy = np.zeros((grid.pipeline, 2))  # per stage: compute seconds and total seconds
+        # The ranks that step in lockstep.
+        self._sync_group: Transport = (
+            Subgroup(context.comm, grid.stage(rank)) if division.asynchronous else context.comm
+        )
+        self._reduction = StageReduction(division, context, self._sync_group, bucket_mb, compressor)
+        context.own = {}  # free the restored compressor state of the whole stage
         self._sums = self._reduction.sums
         self._own = OwnSlice(slice(0, self._sums.trainable), stage.layout.trainable_segments, self._norm)
         links = StageChannels.connect(grid, rank, context.new_group, ring=division.chunks > 1)
         self._passes = StagePasses(division, stage, context, links, self._reduction.ready)
-        self._flowing = AsynchronousPasses(self._passes, self._sums.sums, recompute) if division.asynchronous else None
+        self._async_passes = (
+            AsynchronousPasses(self._passes, self._sums.sums, recompute) if division.asynchronous else None
+        )
 
     def allreduce(self, vec: Array) -> None:
         recursive_doubling_allreduce(self.context.comm, vec)
@@ -64,24 +66,24 @@ class ModelParallelSteps(WorkerSteps):
         started = time.perf_counter()
         passes.waited_s = passes.data_s = 0.0
         shared_s = passes.shared_s
-        if self._flowing is None:
+        if self._async_passes is None:
             update = UpdatePasses(passes, sums.sums, epoch, index, self._recompute)
             update.run()
         else:
-            update = self._flowing.run(epoch, index)
+            update = self._async_passes.run(epoch, index)
         busy_s = time.perf_counter() - started - passes.waited_s
         stopping = context.stop_request is not None
-        figures = np.array([update.loss, update.weight, update.rows, stopping, reduction.is_spoilt], np.float64)
-        recursive_doubling_allreduce(self._together, figures)
+        totals = np.array([update.loss, update.weight, update.rows, stopping, reduction.is_spoilt], np.float64)
+        recursive_doubling_allreduce(self._sync_group, totals)
         self._busy[passes.place.stage] += busy_s, time.perf_counter() - started
-        sums.set_figures(*figures[:3].tolist())
-        mean = reduction.add_up(context.run.step, bool(figures[4]))
+        sums.set_figures(*totals[:3].tolist())
+        mean = reduction.add_up(context.run.step, bool(totals[4]))
         exposed_s = time.perf_counter() - started - busy_s + passes.shared_s - shared_s
-        made = apply_update(context.task, context.run, sums, mean, self._own)
+        summary = apply_update(context.task, context.run, sums, mean, self._own)
         context.record_time(started, passes.data_s, exposed_s)
         reduction.step_over(time.perf_counter() - started)
-        self._heed(index, float(figures[3]))
-        return Step(made, update.metrics, update.profile)
+        self._handle_stop_requests(index, float(totals[3]))
+        return Step(summary, update.metrics, update.profile)
 
     def evaluate(self, params: Array) -> Array:
         sums = self._passes.evaluate()
@@ -95,31 +97,31 @@ class ModelParallelSteps(WorkerSteps):
         return self._reduction.own_state()
 
     def figures(self) -> dict[str, Any]:
-        """As `WorkerSteps.figures`, and the share of the passes in which each stage waited."""
+        """Return the epoch's timing metrics, including the idle fraction of each stage."""
         busy, self._busy = self._busy, np.zeros_like(self._busy)
         self.allreduce(busy.reshape(-1))
         idle_share = (1 - busy[:, 0] / np.maximum(busy[:, 1], 1e-9)).tolist()
-        found = super().figures() | {"idle_share": idle_share} | self._reduction.figures()
-        if len(idle_share) > 1:  # stages wait for each other whoever is slow
-            del found["slowest_rank"]
-        return found
+        record = super().figures() | {"idle_share": idle_share} | self._reduction.figures()
+        if len(idle_share) > 1:  # stages have different loads, so none is a straggler
+            del record["slowest_rank"]
+        return record
 
     def close(self, error: BaseException | None = None) -> None:
         for channel in self._passes.links.all():
             channel.close(error)
         self._reduction.close()
 
-    def _heed(self, index: int, stop_requests: float) -> None:
-        """Stops the run where that was asked for: asynchronous stages once the pipeline is drained."""
-        if self._flowing is None:
+    def _handle_stop_requests(self, index: int, stop_requests: float) -> None:
+        """Act on stop requests. An asynchronous pipeline drains first."""
+        if self._async_passes is None:
             self.context.stop_if_requested(stop_requests)
-        elif self._flowing.drained:
+        elif self._async_passes.drained:
             self.agree()
-        elif stop_requests:  # of rank 0, so in first stages
-            self._flowing.drain(index)
+        elif stop_requests:  # only first stages see rank 0's request
+            self._async_passes.drain(index)
 
     def _norm(self, grad: Array) -> float:
-        """Returns the norm of the whole gradient, given this stage's part of it."""
+        """Compute the global gradient norm from this rank's partition."""
         squares = np.array([self._reduction.square(grad)])
-        recursive_doubling_allreduce(self._together, squares)
+        recursive_doubling_allreduce(self._sync_group, squares)
         return float(np.sqrt(squares[0]))

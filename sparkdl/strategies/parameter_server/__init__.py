@@ -1,4 +1,4 @@
-"""Weights kept by servers: workers push gradients or changes, and pull what has become of the weights."""
+"""Sharded parameter servers, to which workers push gradients and from which they pull weights."""
 
 from sparkdl.strategies.parameter_server.strategy import ParameterServer
 

@@ -1,4 +1,4 @@
-"""The messages between workers and parameter servers, and the workers' end of the line."""
+"""The parameter server protocol and its client."""
 
 from __future__ import annotations
 
@@ -21,30 +21,35 @@ from sparkdl.train import WorkingSet
 __all__ = ["TAG", "Answer", "Dtypes", "Request", "RequestKind", "ServerClient", "SliceClient", "remembers"]
 
 TAG = 0
-Dtypes = Mapping[str, np.dtype[np.generic]]  # of an optimizer's slots
+Dtypes = Mapping[str, np.dtype[np.generic]]  # dtype of each optimizer state vector
 
 
 class RequestKind(IntEnum):
-    """What a message to a server is."""
+    """The type of a request to a parameter server."""
 
     PUSH = 0
     PULL = 1
     SLOTS = 2
     LEAVE = 3
-    COPY = 4  # between servers: an update that was made, for the copy
-    COPIED = 5  # the answer: the copy has it
-    WATCH = 6  # of an observer: how far the servers are
-    WEIGHT = 7  # ahead of a compressed push: what it weighs, for the weight of the whole clock
+    COPY = 4  # server to server: an update for the replica
+    COPIED = 5  # acknowledgement of COPY
+    WATCH = 6  # a non-training rank asks for the servers' progress
+    WEIGHT = 7  # announces a compressed push's sample weight; the reply is the clock's total
     SQUARES = 8  # between servers: a part of the squared norm of a clock's gradient
-    ROWS = 9  # some rows of large tables, as they are; with sequence n, what slot n has for them, and for all else
+    ROWS = 9  # fetches embedding rows, or with sequence n > 0 the n-th optimizer state vector
 
 
 class Request(NamedTuple):
-    """Header of every message to a server; int64 on the wire.
+    """The header of every request to a server, sent as int64 values.
 
-    clock: pushes that the worker has made. need: the progress of the server that the answer waits for. begins: the
-    worker goes on to train after the pull. stop_request: the driver asks for an end. nbytes: of a compressed push, or
-    of the numbers of table rows.
+    Attributes:
+        kind: A `RequestKind`.
+        sequence: Sequence number, used to ignore duplicate pushes.
+        clock: Number of pushes that the worker has made.
+        need: Server progress that the reply must wait for.
+        begins: Whether the worker starts a training step after this pull.
+        stop_request: Whether the driver asked to stop.
+        nbytes: Size of the compressed payload or of the row indices.
     """
 
     kind: int
@@ -60,19 +65,19 @@ class Request(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """Before the weights: how far the server has come, and whether the worker is to stop at this clock."""
+    """The header of a pull reply: the server's progress, and whether the worker must stop at this clock."""
 
     progress: int
     stop: bool
 
 
 def remembers(compressor: Compressor) -> bool:
-    """Whether what a message leaves out is added to the next."""
+    """Return whether a compressor uses error feedback."""
     return compressor.memory != Forgetful()
 
 
 class ServerClient(ABC):
-    """Connects a worker with all servers, which are the `count` ranks of the transport from `first` on."""
+    """A worker's connection to all servers, which are the `count` transport ranks starting at `first`."""
 
     def __init__(self, transport: Transport, first: int, count: int) -> None:
         self.meter = Metered(transport)
@@ -83,19 +88,19 @@ class ServerClient(ABC):
     def push(
         self, vec: Array, clock: int, weight: float, rows: float, loss: float, working: WorkingSet | None = None
     ) -> None:
-        """Send vec, [trainable | buffers] of a `Contribution`, to the servers; it is free again when this returns.
+        """Send `vec`, laid out as [trainable | buffers], and block until the buffer can be reused.
 
-        working: what vec is about, where that is not the whole model.
+        For a sparse push, `working` is the working set that `vec` covers.
         """
 
     def pull(self, params: Array, clock: int, need: int, *, begins: bool, stop_request: bool = False) -> Answer:
-        """Fill params with what a pull brings, once all servers have come as far as `need`; the first one's answer."""
+        """Fill `params` once every server has reached progress `need`; return the first server's reply."""
         request = Request(RequestKind.PULL, clock=clock, need=need, begins=begins, stop_request=stop_request).array()
         pending = [self.meter.isend(rank, TAG, request) for rank in self._ranks]
         answers = []
         for k, rank in enumerate(self._ranks):
-            self.meter.recv(rank, TAG, found := np.empty(2, np.int64))
-            answers.append(Answer(int(found[0]), bool(found[1])))
+            self.meter.recv(rank, TAG, reply := np.empty(2, np.int64))
+            answers.append(Answer(int(reply[0]), bool(reply[1])))
             self._receive(k, params)
         for each in pending:
             each.wait()
@@ -103,40 +108,38 @@ class ServerClient(ABC):
 
     @abstractmethod
     def _receive(self, k: int, params: Array) -> None:
-        """Receive what server k has of the answer to a pull."""
+        """Receive the shard of server k into `params`."""
 
     @abstractmethod
     def slots(self, like: Dtypes, whole: Sequence[str], rows: Array | None = None) -> dict[str, Array]:
-        """The optimizer's slots of all servers put together; those in `whole` are the same on all.
+        """Gather the optimizer state from all servers. Entries named in `whole` are not sharded.
 
-        rows: of large tables; all others are 0.
+        If `rows` is given, all other embedding rows are returned as zeros.
         """
 
     def watch(self, clock: int, need: int, stop_request: bool) -> tuple[Answer, Array]:
-        """Wait until the first server's progress is `need`, or all are to stop at `clock`.
+        """Wait until the first server reaches progress `need` or training stops at `clock`.
 
-        With its answer come sums (2,) over the pushes until `need`, or so far: of losses, of weights.
+        Return the server's reply and the cumulative loss and sample weight, shape (2,).
         """
         rank, request = self._ranks[0], Request(RequestKind.WATCH, clock=clock, need=need, stop_request=stop_request)
         self.meter.isend(rank, TAG, request.array()).wait()
-        self.meter.recv(rank, TAG, found := np.empty(2, np.int64))
+        self.meter.recv(rank, TAG, reply := np.empty(2, np.int64))
         self.meter.recv(rank, TAG, losses := np.empty(2))
-        return Answer(int(found[0]), bool(found[1])), losses
+        return Answer(int(reply[0]), bool(reply[1])), losses
 
     def leave(self) -> None:
-        """Send all servers that this worker has left."""
+        """Tell all servers that this worker is disconnecting."""
         for rank in self._ranks:
             self.meter.isend(rank, TAG, Request(RequestKind.LEAVE).array()).wait()
 
 
 class SliceClient(ServerClient):
-    """What a worker sends to servers that have slices of the flat vector, and gets from them.
+    """Client for servers that each hold a contiguous shard of the flat parameter vector.
 
-    `bounds` cut the trainable entries into the servers' slices; the first server has the buffers too. Pushes are
-    compressed, each server's with a memory of its own, or hold what `factors` has; weights come as they are.
-
-    Memories hold parts of means. With `sums`, which whole clocks want, a push is therefore divided before it is
-    compressed, by the weight of all pushes of its clock, which the server sends.
+    `bounds` delimits the shards, and the first server also holds the buffers. Pushes may be compressed, with one
+    residual per server, or sent as low-rank factors; pulls are not compressed. Residuals are on the scale of mean
+    gradients, so a synchronous push (`sums`) is first divided by the total sample weight of its clock.
     """
 
     def __init__(
@@ -154,16 +157,16 @@ class SliceClient(ServerClient):
         self._parts = [slice(a, b) for a, b in pairwise(bounds)]
         self._n, self._compressor, self._seed = bounds[-1], compressor, seed
         self._plain, self._factors = compressor == Uncompressed() and factors is None, factors
-        self._asks_weight, self._remembers = sums and remembers(compressor), remembers(compressor)
-        self._memories = memories
+        self._asks_weight, self._error_feedback = sums and remembers(compressor), remembers(compressor)
+        self._residuals = memories
 
     def push(
         self, vec: Array, clock: int, weight: float, rows: float, loss: float, working: WorkingSet | None = None
     ) -> None:
         self._sequence += 1
-        pending, divisors = [], self._divisors(clock, weight)
+        pending, divisors = [], self._fetch_divisors(clock, weight)
         for k, (rank, part) in enumerate(zip(self._ranks, self._parts, strict=True)):
-            body = vec[part] if self._plain else self._message(k, vec[part], divisors[k])
+            body = vec[part] if self._plain else self._encode_payload(k, vec[part], divisors[k])
             rest = np.append(vec[self._n :] if k == 0 else vec[:0], np.array([weight, rows, loss], vec.dtype))
             header = Request(RequestKind.PUSH, self._sequence, clock, nbytes=0 if self._plain else body.nbytes)
             pending += [self.meter.isend(rank, TAG, each) for each in (header.array(), body, rest)]
@@ -176,19 +179,19 @@ class SliceClient(ServerClient):
             self.meter.recv(self._ranks[k], TAG, params[self._n :])
 
     def slots(self, like: Dtypes, whole: Sequence[str], rows: Array | None = None) -> dict[str, Array]:
-        found: dict[str, list[Array]] = {name: [] for name in like}
+        shards: dict[str, list[Array]] = {name: [] for name in like}
         for rank, part in zip(self._ranks, self._parts, strict=True):
             self.meter.isend(rank, TAG, Request(RequestKind.SLOTS).array()).wait()
             for name in sorted(like):
                 size = 1 if name in whole else part.stop - part.start
                 self.meter.recv(rank, TAG, slot := np.empty(size, like[name]))
-                found[name].append(slot)
-        return {name: parts[0] if name in whole else np.concatenate(parts) for name, parts in found.items()}
+                shards[name].append(slot)
+        return {name: parts[0] if name in whole else np.concatenate(parts) for name, parts in shards.items()}
 
-    def _divisors(self, clock: int, weight: float) -> list[float]:
-        """By what each server's slice is divided before it is compressed; 0: the push will be part of no update."""
+    def _fetch_divisors(self, clock: int, weight: float) -> list[float]:
+        """Get each shard's normalizer for compression, where 0 means that the push will be dropped."""
         if not self._asks_weight:
-            return [float(weight > 0 or not self._remembers)] * len(self._ranks)
+            return [float(weight > 0 or not self._error_feedback)] * len(self._ranks)
         request, own = Request(RequestKind.WEIGHT, clock=clock).array(), np.array([weight])
         pending = [self.meter.isend(rank, TAG, each) for rank in self._ranks for each in (request, own)]
         totals = np.empty((len(self._ranks), 1))
@@ -198,11 +201,11 @@ class SliceClient(ServerClient):
             each.wait()
         return [float(total[0]) for total in totals]
 
-    def _message(self, k: int, vec: Array, divisor: float) -> Array:
-        """What server k is sent; nothing, so that all is owed as before, where the divisor is 0."""
+    def _encode_payload(self, k: int, vec: Array, divisor: float) -> Array:
+        """Encode the payload for server k. A zero divisor sends nothing and keeps the residual."""
         if self._factors is not None:
             return self._factors.message(k, vec)
         if not divisor:
             return np.empty(0, np.uint8)
         rng = generator_for(self._compressor, self._seed, self._sequence, self.meter.rank + k * self.meter.size)
-        return self._compressor.encode(vec / divisor if divisor != 1 else vec, self._memories[k], rng)
+        return self._compressor.encode(vec / divisor if divisor != 1 else vec, self._residuals[k], rng)

@@ -1,4 +1,4 @@
-"""Updates of one contribution of every worker, or of the first of them: what a server does in whole clocks."""
+"""Bulk-synchronous (BSP) updates on a parameter server, optionally with backup workers."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from sparkdl.strategies.parameter_server.weights import Contribution, WeightShar
 
 __all__ = ["REMEMBERED", "WholeClocks"]
 
-REMEMBERED = 1024  # clocks whose losses are known to those that ask late
+REMEMBERED = 1024  # number of recent clocks whose losses are kept for late observers
 
 
 @dataclass
-class _Closing:
-    """A clock that takes no more pushes and waits for the norm of its gradient: what `_apply` will be given."""
+class _PendingUpdate:
+    """The aggregated update of a clock that is waiting for the global gradient norm."""
 
     mean: Array
     numbers: Array | None
@@ -31,13 +31,11 @@ class _Closing:
 
 @dataclass
 class WholeClocks(WeightShard):
-    """One update a clock, of the mean over all workers, or over the first `quorum` of them.
+    """A server shard that applies one update per clock, averaged over the first `quorum` workers.
 
-    Contributions are added in the order of the workers. One for a clock that has been closed is dropped; one that comes
-    early waits. means: contributions are parts of the mean already, not sums.
-
-    clip: of the mean gradient. Its norm is that of all `servers` slices together: `squares` is this one's part of it,
-    for the others, and `add_squares` takes in theirs; the update is made when all are known.
+    Pushes are summed in worker order. Late pushes are dropped and early ones are queued. With `means`, pushes are
+    already normalized. Clipping by norm needs all `servers` shards: `squares` holds the local squared norm to send, and
+    `add_squares` receives the others.
     """
 
     quorum: int = 0  # 0: all
@@ -49,14 +47,14 @@ class WholeClocks(WeightShard):
         super().__post_init__()
         self._open: dict[int, list[Contribution]] = {}
         self._expected: dict[int, dict[int, float]] = {}  # weights by clock and worker
-        self._losses: deque[Array] = deque([self.losses.copy()], maxlen=REMEMBERED)  # until each of the last clocks
-        self._closing: _Closing | None = None
+        self._losses: deque[Array] = deque([self.losses.copy()], maxlen=REMEMBERED)  # cumulative, per clock
+        self._closing: _PendingUpdate | None = None
         self._squares: dict[int, dict[int, float]] = {}  # by clock and server
-        self.squares: tuple[int, float] | None = None  # of the clock that is closing, with its number; to be sent
+        self.squares: tuple[int, float] | None = None  # (clock, squared norm) to send to the other servers
 
     @property
     def progress(self) -> int:
-        """Clocks whose update has been made."""
+        """Number of clocks whose update has been applied."""
         return self.version
 
     @property
@@ -64,14 +62,14 @@ class WholeClocks(WeightShard):
         return self.version + (self._closing is not None)
 
     def expect(self, worker: int, clock: int, weight: float) -> None:
-        """Take in what a push will weigh. The first `quorum` workers to announce theirs are those that count."""
+        """Register the sample weight of an upcoming push. Only the first `quorum` workers count."""
         if clock >= self.closed:
             known = self._expected.setdefault(clock, {})
             if len(known) < self._needed:
                 known[worker] = weight
 
     def total(self, worker: int, clock: int) -> float | None:
-        """What the expected pushes of a clock weigh; None: not known yet; 0 for a worker that comes too late."""
+        """Return a clock's total sample weight, None while it is unknown, or 0 if `worker` is too late."""
         known = self._expected.get(clock, {})
         if clock >= self.closed and len(known) < self._needed:
             return None
@@ -86,12 +84,12 @@ class WholeClocks(WeightShard):
         return True
 
     def losses_until(self, clock: int) -> Array:
-        """Of those clocks alone, as long as they are among the last."""
+        """Return the cumulative loss and sample weight up to a recent clock."""
         ago = min(max(0, self.version - clock), len(self._losses) - 1)
         return self._losses[-1 - ago].copy()
 
     def add_squares(self, server: int, clock: int, squares: float) -> None:
-        """Take in another server's part of the squared norm of a clock's gradient; it may come early."""
+        """Record another server's squared gradient norm for a current or future clock."""
         self._squares.setdefault(clock, {})[server] = squares
         self._close_full_clocks()
 
@@ -108,7 +106,7 @@ class WholeClocks(WeightShard):
             if not self._finish(self._closing):
                 return
 
-    def _close(self, contributions: list[Contribution]) -> _Closing:
+    def _close(self, contributions: list[Contribution]) -> _PendingUpdate:
         first, *others = ordered = sorted(contributions, key=lambda c: c.worker)
         vec, numbers = self.part.total(ordered)
         buffers, weight, rows = first.buffers, first.weight, first.rows
@@ -124,10 +122,10 @@ class WholeClocks(WeightShard):
             self.squares = self.version, norm(mean) ** 2
             self._squares.setdefault(self.version, {})[-1] = self.squares[1]
         losses = self._losses[-1] + np.sum([(c.loss, c.weight) for c in contributions], axis=0)
-        return _Closing(mean, numbers, buffers, rows, losses)
+        return _PendingUpdate(mean, numbers, buffers, rows, losses)
 
-    def _finish(self, closing: _Closing) -> bool:
-        """Make the update of the clock that is closing, unless its norm is still to come."""
+    def _finish(self, closing: _PendingUpdate) -> bool:
+        """Apply the pending update, or return False if the global norm is still incomplete."""
         if self.clip.norm is not None:
             known = self._squares[self.version]
             if len(known) < self.servers:

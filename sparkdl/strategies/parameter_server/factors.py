@@ -1,8 +1,7 @@
-"""Gradients of weight matrices as the factors whose product they are, where that moves fewer bytes.
+"""Sufficient factors: sending a dense layer's gradient as two low-rank factors when they are smaller.
 
-Of a dense layer with input x (R, D) and delta (R, units) the gradient is x^T delta (D, units), of rank R: with R rows a
-worker sends R (D + units) numbers in place of D units, and the server forms the product.
-Chilimbi et al. 2014 (Project Adam, OSDI), section 3.2.
+For input x (R, D) and output gradient delta (R, units), the weight gradient is x^T delta. A worker sends R (D + units)
+values instead of D * units, and the server multiplies them (Chilimbi et al. 2014, Project Adam, section 3.2).
 """
 
 from __future__ import annotations
@@ -25,9 +24,9 @@ DENSE = -1
 
 
 class _Piece(NamedTuple):
-    """Entries [start, stop) of a server's slice: of the tensor at `tensor`, from its row `row` on.
+    """The range [start, stop) of a server shard that holds one tensor, starting at the tensor's row `row`.
 
-    columns: of the matrix that it is, or 0.
+    `tensor` is the tensor's offset in the full vector. `columns` is 0 unless the tensor is a matrix.
     """
 
     tensor: int
@@ -42,42 +41,42 @@ class _Piece(NamedTuple):
 
 
 class _Pair(NamedTuple):
-    """x (R, D) and delta (R, units)."""
+    """The factors x (R, D) and delta (R, units) of a weight gradient."""
 
     x: Array
     delta: Array
 
     def squares(self) -> float:
-        """|x^T delta|_F^2 = sum((x x^T) * (delta delta^T)), without the product itself."""
+        """Compute |x^T delta|_F^2 as sum((x x^T) * (delta delta^T)), without forming the gradient."""
         x, delta = (a.astype(np.float64, copy=False) for a in self)
-        with np.errstate(all="ignore"):  # what is not finite stays so
-            found = float(np.sum((x @ x.T) * (delta @ delta.T)))
-        return 0.0 if found < 0 else found  # by rounding
+        with np.errstate(all="ignore"):  # non-finite values propagate to the caller
+            squared_norm = float(np.sum((x @ x.T) * (delta @ delta.T)))
+        return 0.0 if squared_norm < 0 else squared_norm  # rounding can make the sum negative
 
 
 def at_rows(bounds: Sequence[int], layout: Layout) -> tuple[int, ...]:
-    """The bounds, each moved to the nearest row of the matrix in which it lies."""
+    """Round shard boundaries to the nearest row of the weight matrix that contains them."""
 
-    def moved(at: int) -> int:
+    def align(at: int) -> int:
         for s in layout.trainable_segments:
             if s.start < at < s.stop and len(s.shape) == 2:
                 return s.start + round((at - s.start) / s.shape[1]) * s.shape[1]
         return at
 
-    return tuple(map(moved, bounds))
+    return tuple(map(align, bounds))
 
 
 @dataclass(frozen=True)
 class FactorCodec:
-    """Writes and reads a push to one server: an int64 for each of its tensors, then numbers.
+    """Wire format of a factored push to one server: one int64 per tensor, followed by the values.
 
-    -1: the tensor's entries follow; R: the factors of a matrix, its own columns of x (R, rows) and delta (R, columns).
+    -1 announces a dense tensor. R >= 0 announces the factors x (R, rows) and delta (R, columns).
     """
 
     pieces: tuple[_Piece, ...]
 
     def encode(self, vec: Array, pairs: dict[int, _Pair]) -> Array:
-        """Entries vec (n,) of this server, and in place of some tensors their factors, as bytes."""
+        """Serialize a gradient shard (n,), replacing the tensors in `pairs` by their factors."""
         table, chunks = np.full(len(self.pieces), DENSE), []
         for i, p in enumerate(self.pieces):
             pair = pairs.get(p.tensor)
@@ -89,14 +88,14 @@ class FactorCodec:
         return np.concatenate([a.view(np.uint8) for a in (table, *chunks)])
 
     def add_into(self, vec: Array, message: Array) -> None:
-        """Add what was encoded to vec (n,), in place. Errors: ValueError for a message that cannot be that."""
+        """Decode a message and add it to `vec` (n,) in place; raise ValueError if it is malformed."""
         table = message[: 8 * len(self.pieces)].view(np.int64).tolist()
         values, at = message[8 * len(self.pieces) :].view(vec.dtype), 0
         known = tuple(zip(table, self.pieces, strict=True))
         wanted = sum(p.stop - p.start if r == DENSE else r * (p.rows + p.columns) for r, p in known)
         if values.size != wanted or any(r < DENSE or (r > DENSE and not p.columns) for r, p in known):
             raise InvalidValueError(
-                f"a push of {values.size} numbers, where {wanted} would be right for its table {table}"
+                f"A factored push with header {table} must contain {wanted} values; got {values.size}."
             )
         for r, p in known:
             target = vec[p.start : p.stop]
@@ -112,14 +111,13 @@ class FactorCodec:
 
 
 class Factors:
-    """Keeps matrices of a worker's gradient as factors: `take` is its `Ctx.outer`, `bounds` cut the servers' slices.
+    """Collects weight gradients as factors during a backward pass.
 
-    Of a layer that runs several times in a pass it keeps the rows of all runs, until they are too many: then the
-    gradient is formed after all.
+    The factors of a shared layer are concatenated until the dense gradient would be smaller.
     """
 
     def __init__(self, layout: Layout, bounds: Sequence[int]) -> None:
-        self.codecs = [_codec(layout, slice(a, b)) for a, b in pairwise(bounds)]
+        self.codecs = [_build_codec(layout, slice(a, b)) for a, b in pairwise(bounds)]
         pieces = [p for codec in self.codecs for p in codec.pieces if p.columns]
         self._shapes = {s.start: s.shape for s in layout.trainable_segments if len(s.shape) == 2}
         self._parts = {p.tensor: sum(q.tensor == p.tensor for q in pieces) for p in pieces}
@@ -128,16 +126,16 @@ class Factors:
         self._vec: Array = np.empty(0)
 
     def begin(self, vec: Array) -> None:
-        """Begin a new gradient, which is written into vec; the factors of the last one are dropped."""
+        """Discard the previous factors and start collecting for the gradient vector `vec`."""
         self._vec, self._pairs, self._formed = vec, {}, set()
 
     def nothing(self) -> None:
-        """Set every matrix to a product of no rows, which is 0."""
+        """Set every matrix gradient to zero by giving it empty factors."""
         dtype = self._vec.dtype
         self._pairs = {at: _Pair(*(np.empty((0, n), dtype) for n in self._shapes[at])) for at in self._parts}
 
     def take(self, into: Any, x: Array, dy: Array) -> bool:
-        """As `nn.Ctx.outer`."""
+        """Store x and dy instead of their product; return False if the layer must form the product itself."""
         g = into.array if isinstance(into, Fresh) else into
         tensor = (g.ctypes.data - self._vec.ctypes.data) // self._vec.itemsize
         if tensor not in self._parts or tensor in self._formed:
@@ -155,20 +153,20 @@ class Factors:
         return False
 
     def squares(self) -> float:
-        """The sum of squares of all entries that are here as factors."""
+        """Return the squared norm of all factored gradients."""
         return sum(pair.squares() for pair in self._pairs.values())
 
     def scale(self, factor: float) -> None:
-        """Multiply all matrices that are here as factors, in place."""
+        """Scale all factored gradients, in place."""
         for pair in self._pairs.values():
             np.multiply(pair.delta, factor, out=pair.delta)
 
     def message(self, k: int, vec: Array) -> Array:
-        """The push to server k; vec (n,) are the entries of its slice."""
+        """Encode the push to server k, whose dense gradient shard is `vec` (n,)."""
         return self.codecs[k].encode(vec, self._pairs)
 
 
-def _codec(layout: Layout, part: slice) -> FactorCodec:
+def _build_codec(layout: Layout, part: slice) -> FactorCodec:
     pieces = []
     for s in layout.trainable_segments:
         start, stop = max(s.start, part.start), min(s.stop, part.stop)

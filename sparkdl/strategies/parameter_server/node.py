@@ -1,4 +1,4 @@
-"""One rank's part in the parameter servers: the slice that it serves, if any, and its client of all of them."""
+"""The parameter server thread and client of one rank."""
 
 from __future__ import annotations
 
@@ -36,23 +36,25 @@ from sparkdl.train import WorkingSet
 
 __all__ = ["PART", "ServerNode"]
 
-FIGURES = 5
-PART = "part/"  # names of the servers' slices in what survivors report
+NUM_STATS = 5
+PART = "part/"  # key prefix of server shards in the state that survivors report
 
 
 class ServerNode:
-    """One rank's part in the parameter servers: the slice that it serves, if any, and its client of all servers.
+    """Owns a rank's client connection and, if the rank hosts a shard, its server thread.
 
-    Workers and servers are a process group of P + m ranks, in which P + k is a thread of worker k. A worker group is
-    one client, through its leader; dedicated ranks are observers. The optimizer's slots are with the servers, unless
-    workers update.
+    P workers and m servers form a process group of P + m ranks, where rank P + k is a thread of worker k. A worker
+    group connects through its leader, and dedicated ranks only observe. The servers hold the optimizer state unless the
+    workers run the optimizer.
     """
 
     def __init__(self, settings: ServerSettings, context: WorkerContext, group: WorkerGroup) -> None:
         self._settings, self._context, self._group = settings, context, group
         self._slices = (TableSlices if TableSlices.suit(settings, context) else Slices)(settings, context, group)
         self.factors = self._slices.factors
-        self._like = {} if settings.local else {name: slot.dtype for name, slot in context.run.opt_state.items()}
+        self._state_dtypes = (
+            {} if settings.local else {name: slot.dtype for name, slot in context.run.opt_state.items()}
+        )
         self._sent = 0
         comm, own, first = self._connect()
         self.client = self._slices.client(comm, first)
@@ -63,7 +65,7 @@ class ServerNode:
             context.run.opt_state = {}
 
     def _connect(self) -> tuple[Transport, Transport | None, int]:
-        """This rank's transport as a client, that of its server, and the first server's rank in both."""
+        """Return the client transport, the server transport (or None) and the first server's rank."""
         comm, group, m = self._context.comm, self._group, self._settings.servers
         servers = range(comm.size, comm.size + m)
         size = comm.size + m
@@ -81,7 +83,7 @@ class ServerNode:
 
     @property
     def _shares_norms(self) -> bool:
-        """Whether servers clip a gradient by its norm, of which each knows a part."""
+        """Whether the servers must exchange partial norms for gradient clipping."""
         settings = self._settings
         clips = self._context.task.training.clip.norm is not None and not settings.local
         return clips and bool(settings.quorum) and settings.servers > 1
@@ -89,7 +91,7 @@ class ServerNode:
     def _serve(self, comm: Transport, first: int) -> Service:
         """Start this rank's server."""
         settings, rank, m = self._settings, self._context.comm.rank, self._settings.servers
-        self.shard = self._shard(self._slices.take(rank))
+        self.shard = self._create_shard(self._slices.take(rank))
         if settings.replicate:
             before, after = (first + (rank + shift) % m for shift in (-1, 1))
             self._neighbours = ReplicaNeighbours(before, after, Replica(self._slices.take((rank - 1) % m)))
@@ -98,33 +100,33 @@ class ServerNode:
 
     @property
     def tables(self) -> TableSlices | None:
-        """The slices of a model with large tables, of which workers push and pull some rows."""
+        """The row-wise sharding if embedding tables are updated sparsely, and otherwise None."""
         return self._slices if isinstance(self._slices, TableSlices) else None
 
     def push(
         self, vec: Array, clock: int, weight: float, rows: float, loss: float, working: WorkingSet | None = None
     ) -> None:
-        """As `ServerClient.push`, on the leader of a worker group; the others do nothing."""
+        """Push `vec` to the servers if this rank leads its worker group."""
         if self._group.leads:
             self.client.push(vec, clock, weight, rows, loss, working)
 
     def pull(self, params: Array, clock: int, need: int, *, begins: bool, stop_request: bool = False) -> Answer:
-        """As `ServerClient.pull`, for all members of a worker group together."""
-        found, pulled = np.empty(2, np.int64), self._slices.pulled(params)
+        """Pull the weights on the group leader and broadcast them to the worker group."""
+        reply, pulled = np.empty(2, np.int64), self._slices.pulled(params)
         if self._group.is_client:
-            found[:] = self.client.pull(pulled, clock, need, begins=begins, stop_request=stop_request)
-        self._group.broadcast(found, pulled)
+            reply[:] = self.client.pull(pulled, clock, need, begins=begins, stop_request=stop_request)
+        self._group.broadcast(reply, pulled)
         self._slices.accept(pulled, params)
-        return Answer(int(found[0]), bool(found[1]))
+        return Answer(int(reply[0]), bool(reply[1]))
 
     def copy_pulled(self, params: Array, into: Array) -> None:
-        """Copy what a pull brings from one vector of the model to another."""
+        """Copy the dense parameters, which every pull refreshes, from `params` to `into`."""
         self._slices.accept(self._slices.pulled(params), into)
 
     def pull_all(self, clock: int, need: int, rows: Array | None) -> Array:
-        """Returns all weights, once every server's progress is at least `need`. All members of a group call it.
+        """Pull all weights once every server has reached progress `need`. Collective over the group.
 
-        rows: those of large tables that have changed since the last such pull; None: any may have.
+        `rows` limits the transfer to the embedding rows modified since the last call.
         """
         params = self._context.run.params
         self.pull(params, clock, need, begins=False)
@@ -133,60 +135,60 @@ class ServerNode:
         return params
 
     def optimizer_state(self, rows: Array | None = None) -> Mapping[str, Array]:
-        """The optimizer's state on rank 0: the whole of it, or, of large tables, these rows."""
+        """Gather the optimizer state on rank 0, optionally for the given embedding rows only."""
         state = self._context.run.opt_state
-        if self._settings.local and self._group.dedicated:  # that of the first rank that trains
+        if self._settings.local and self._group.dedicated:  # use the first training rank's state
             state = {name: slot.copy() for name, slot in sorted(state.items())}
             for slot in state.values():
                 broadcast(self._context.comm, slot.reshape(-1), root=self._group.dedicated)
         if self._settings.local or self._context.comm.rank:
             return state
-        return self.client.slots(self._like, WHOLE, rows)
+        return self.client.slots(self._state_dtypes, WHOLE, rows)
 
     def own_state(self) -> Mapping[str, Array]:
-        """What differs by rank: the memories of the compressor, and the slots of workers that update."""
+        """Return the per-rank state: error-feedback residuals and any local optimizer state."""
         own = named_memories(self._slices.memories)
         if self._settings.local:
             own |= {f"opt/{name}": slot for name, slot in self._context.run.opt_state.items()}
         return own
 
     def figures(self) -> dict[str, Any]:
-        """Of the epoch: how stale the pushes were that counted, how many were dropped, what a worker has sent."""
+        """Gather the epoch's staleness, dropped pushes and traffic. Collective."""
         comm, sent = self._context.comm, self.client.meter.sent_bytes + self._group.sent_bytes
-        found = Figures()
+        stats = Figures()
         if self.shard is not None:
-            found, self.shard.figures = self.shard.figures, found
+            stats, self.shard.figures = self.shard.figures, stats
             self._write_trace(self.shard)
-        table = np.zeros(comm.size * FIGURES)
-        own = slice(comm.rank * FIGURES, (comm.rank + 1) * FIGURES)
-        table[own] = found.counted, found.dropped, found.stale, found.stalest, sent - self._sent
-        allgather(comm, table, tuple(range(0, len(table) + 1, FIGURES)))
-        counted, dropped, stale, stalest, moved = table.reshape(comm.size, FIGURES).T
-        figures = {
+        table = np.zeros(comm.size * NUM_STATS)
+        own = slice(comm.rank * NUM_STATS, (comm.rank + 1) * NUM_STATS)
+        table[own] = stats.counted, stats.dropped, stats.stale, stats.stalest, sent - self._sent
+        allgather(comm, table, tuple(range(0, len(table) + 1, NUM_STATS)))
+        counted, dropped, stale, stalest, moved = table.reshape(comm.size, NUM_STATS).T
+        metrics = {
             "staleness": float(stale.sum() / max(counted.sum(), 1)),
             "staleness_max": int(stalest.max()),
             "sent_mb": float(moved[self._group.dedicated]) / 1e6,
         }
         if 0 < self._settings.quorum < self._group.count:
-            figures["pushes_dropped"] = int(dropped[0])
+            metrics["pushes_dropped"] = int(dropped[0])
         self._sent = sent
-        return figures
+        return metrics
 
     def survivor_state(self) -> dict[str, Array]:
-        """The slices that this rank has, its own and the copy of another, with their versions; what differs by rank."""
+        """Stop the server after a failure and return its shard, its replica and the per-rank state."""
         self.client.meter.abort("another worker is lost")
         if self._service is not None:
             self._service.close()  # from here on nothing changes
-        found = dict(self.own_state())
+        exported = dict(self.own_state())
         if self.shard is not None:
-            found |= _named(self._context.comm.rank, self.shard.part, self.shard.version)
+            exported |= _export_shard(self._context.comm.rank, self.shard.part, self.shard.version)
         if self._neighbours is not None:
             before = self._neighbours.before - len(self._group.clients)
-            found |= _named(before, self._neighbours.replica.part, self._neighbours.replica.version)
-        return found
+            exported |= _export_shard(before, self._neighbours.replica.part, self._neighbours.replica.version)
+        return exported
 
     def close(self, error: BaseException | None) -> None:
-        """Leave the servers, and end this rank's own once all clients have left."""
+        """Disconnect from the servers, and stop the local server once all of its clients have left."""
         comm = self.client.meter
         if error is not None:
             comm.abort(f"{type(error).__name__}: {error}")
@@ -199,7 +201,7 @@ class ServerNode:
             if error is None:
                 self._service.check()
 
-    def _shard(self, part: WeightSlice) -> WeightShard:
+    def _create_shard(self, part: WeightSlice) -> WeightShard:
         settings, workers = self._settings, self._group.count
         trace: Any = [] if settings.trace else None
         if settings.quorum:
@@ -221,12 +223,12 @@ class ServerNode:
                 file.writelines(json.dumps(event) + "\n" for event in events)
         except OSError as e:
             raise TrainingError(
-                f"strategy.trace: {path} cannot be written: {e}. Name a folder that workers may."
+                f"strategy.trace: {path} cannot be written: {e}. Use a folder that is writable on every worker."
             ) from e
 
 
-def _named(k: int, part: WeightSlice, version: int) -> dict[str, Array]:
-    """The arrays of slice k, by the names under which a survivor reports them."""
-    found = {f"{PART}{k}/version": np.array([version])}
-    found |= {f"{PART}{k}/now/{name}": array for name, array in part.arrays().items()}
-    return found | {f"{PART}{k}/before/{name}": array for name, array in (part.previous or {}).items()}
+def _export_shard(k: int, part: WeightSlice, version: int) -> dict[str, Array]:
+    """Name the arrays of shard k for the recovery report."""
+    exported = {f"{PART}{k}/version": np.array([version])}
+    exported |= {f"{PART}{k}/now/{name}": array for name, array in part.arrays().items()}
+    return exported | {f"{PART}{k}/before/{name}": array for name, array in (part.previous or {}).items()}

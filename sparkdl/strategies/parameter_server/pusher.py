@@ -1,4 +1,4 @@
-"""What a worker pushes to the servers: its gradients, or the changes of its weights."""
+"""Computation of the gradients or weight changes that a worker pushes to the servers."""
 
 from __future__ import annotations
 
@@ -22,10 +22,9 @@ __all__ = ["Pusher"]
 
 
 class Pusher:
-    """Makes one worker's contributions: gradients, or, where workers update, changes over a window of updates.
+    """Computes and pushes one worker's gradients, or its weight changes over a window of local steps.
 
-    Those of a worker group are summed: on its leader, or, where workers update, on all members. Of large tables it
-    fetches and pushes the rows that its minibatches look up.
+    Gradients are first summed within the worker group. With sparse embeddings, only the rows in use are transferred.
     """
 
     def __init__(self, settings: ServerSettings, context: WorkerContext, node: ServerNode, group: WorkerGroup) -> None:
@@ -34,19 +33,19 @@ class Pusher:
         self._factors = node.factors
         if self._factors is not None:
             context.worker.exchange = Exchange(outer=self._factors.take)
-        self._working: WorkingSet | None = None  # what `_sums` are about, where that is not the whole model
-        self._fetched = np.empty(0, np.int64)  # rows of large tables, since the last pull
-        self.rows = self._fetched  # of the last minibatch
+        self._working: WorkingSet | None = None  # the working set that `_sums` covers in a sparse step
+        self._fetched = np.empty(0, np.int64)  # embedding rows fetched since the last pull
+        self.rows = self._fetched  # embedding rows of the last minibatch
         self._from = np.empty_like(context.run.params) if settings.local else np.empty(0)  # weights as they were pulled
         self._window = StepSums(0.0, 0.0, 0, 0.0, 0.0)
         self.made = 0  # updates since the last push
         self.clock = 0  # pushes since the launch
         self.begun = (0, context.run.step)  # clock and run.step at the last pull
-        self.recent = np.zeros_like(context.run.epoch_metrics)  # figures since then
+        self.recent = np.zeros_like(context.run.epoch_metrics)  # metric sums since the last pull
         self.exposed_s = 0.0
 
     def begin(self) -> None:
-        """Begin a window, or one update, from the weights that have just been pulled."""
+        """Start a new window from the freshly pulled weights."""
         self.made = 0
         self.begun = (self.clock, self.context.run.step)
         self.recent = np.zeros_like(self.recent)
@@ -56,7 +55,7 @@ class Pusher:
             self._window = StepSums(0.0, 0.0, 0, 0.0, 0.0)
 
     def minibatch(self, epoch: int, index: int) -> tuple[Part, StepSums]:
-        """Train on one minibatch, and push what is due. Counts run.step on."""
+        """Train on one minibatch, push if the window is complete, and increment `run.step`."""
         context, params, started = self.context, self.context.run.params, time.perf_counter()
         self.exposed_s = 0.0
         if self.node.tables is not None:
@@ -65,18 +64,18 @@ class Pusher:
         if self._factors is not None:
             self._factors.begin(self._sums.values)
         part = context.worker.gradient(params, epoch, index, self._sums, self._working)
-        asked = time.perf_counter()
+        wait_started = time.perf_counter()
         self.group.add(self._sums.values, everywhere=self.settings.local)
-        self.exposed_s += time.perf_counter() - asked
-        made = self._update() if self.settings.local else self._push_gradient()
+        self.exposed_s += time.perf_counter() - wait_started
+        summary = self._update() if self.settings.local else self._push_gradient()
         self.made += 1
         if self.settings.local and self.made == self.settings.window:
             self.push_window()
         context.record_time(started, part.data_s, self.exposed_s)
-        return part, made
+        return part, summary
 
     def push_window(self) -> None:
-        """Push the change since the last pull, if there is any."""
+        """Push the weight change since the last pull, if any local step was taken."""
         if not self.settings.local or not self.made:
             return
         now, before, window = self.context.run.params, self._from, self._window
@@ -92,33 +91,33 @@ class Pusher:
         self.made = 0
 
     def _look_up(self, tables: TableSlices, epoch: int, index: int) -> WorkingSet:
-        """Returns what a minibatch needs of a model with large tables, and brings it up to date."""
+        """Fetch the embedding rows that a minibatch needs and return its working set."""
         own = self.context.worker.read_ahead(epoch, index)
         assert own is not None
-        asked = time.perf_counter()
+        wait_started = time.perf_counter()
         working = own.joined(self.group.gather(own.rows))
         into = [self.context.run.params, *([self._from] if self.settings.local else [])]
         tables.fetch(np.setdiff1d(working.rows, self._fetched, assume_unique=True), *into)
         self._fetched, self.rows = np.union1d(self._fetched, working.rows), working.rows
-        self.exposed_s += time.perf_counter() - asked
+        self.exposed_s += time.perf_counter() - wait_started
         return working
 
     def _update(self) -> StepSums:
-        """Update this worker's own weights."""
+        """Apply an optimizer step to the local weights."""
         task, run, before = self.context.task, self.context.run, self._window
         working = self._working
-        made = apply_update(task, run, self._sums) if working is None else working.update(task, run, self._sums)
-        loss, weight, rows = before.loss + made.loss, before.weight + made.weight, before.rows + made.rows
-        self._window = made._replace(loss=loss, weight=weight, rows=rows)
-        return made
+        summary = apply_update(task, run, self._sums) if working is None else working.update(task, run, self._sums)
+        loss, weight, rows = before.loss + summary.loss, before.weight + summary.weight, before.rows + summary.rows
+        self._window = summary._replace(loss=loss, weight=weight, rows=rows)
+        return summary
 
     def _push_gradient(self) -> StepSums:
-        """Push the sum, which whole clocks want, or else the mean, clipped; nothing where it is not finite."""
+        """Push the gradient sum (BSP) or the clipped mean. A non-finite gradient is pushed as zeros."""
         task, run, sums = self.context.task, self.context.run, self._sums
         lr, length = learning_rate(task, run), 0.0
         loss, weight, rows = sums.loss, sums.weight, sums.rows
         if weight > 0 and self.group.leads:
-            length = self._norm(sums.gradient) / weight if self.settings.quorum else self._clipped_mean()
+            length = self._norm(sums.gradient) / weight if self.settings.quorum else self._normalize_and_clip()
             if not is_usable(task, run, loss, length):
                 sums.sums.fill(0)
                 weight, rows = 0.0, 0
@@ -128,8 +127,8 @@ class Pusher:
         run.step += 1
         return StepSums(loss, weight, rows, lr, length)
 
-    def _clipped_mean(self) -> float:
-        """Turn the sums, factors included, into the clipped mean gradient, in place; returns the norm it had before."""
+    def _normalize_and_clip(self) -> float:
+        """Normalize and clip the gradient and its factors in place; return the norm before clipping."""
         clip, factors = self.context.task.training.clip, self._factors
         if factors is not None:
             factors.scale(1 / self._sums.weight)
@@ -139,7 +138,7 @@ class Pusher:
         return length
 
     def _norm(self, gradient: Array) -> float:
-        """Of the gradient with what is here as factors."""
+        """Compute the gradient norm, including the factored matrices."""
         length = norm(gradient)
         if self._factors is not None:
             length = math.sqrt(length**2 + self._factors.squares())

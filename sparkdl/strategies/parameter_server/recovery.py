@@ -1,4 +1,4 @@
-"""The weights put together again from the servers' slices and their copies, after a worker was lost."""
+"""Reconstruction of the weights from server shards and their replicas after a worker failure."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from sparkdl.train import Run
 __all__ = ["AT", "RECENT", "restore"]
 
 AT = "at"  # clock and step at a worker's last pull, and now
-RECENT = "recent"  # a worker's figures since its last pull
+RECENT = "recent"  # a worker's metric sums since its last pull
 
 
-class _Found(NamedTuple):
-    """One slice as some rank has it."""
+class _ShardCopy(NamedTuple):
+    """One surviving copy of a server shard, before and after its last update."""
 
     version: int
     now: Mapping[str, Array]
@@ -30,24 +30,24 @@ class _Found(NamedTuple):
 
 
 def restore(run: Run, survivors: SurvivorStates, servers: int, whole_clocks: bool) -> bool:
-    """Bring run to where the servers were; False, and nothing has changed, where a slice is missing.
+    """Restore `run` from the surviving shards. Return False and change nothing if a shard is missing.
 
-    With whole clocks all slices go back to the last clock that all of them have closed, which is one back at most, and
-    the figures to what had been counted by then, but for those of lost workers. Otherwise each slice is at its newest.
+    With BSP, all shards roll back to the last clock that every server completed, at most one clock. The metric sums
+    roll back too and omit the lost workers. Otherwise each shard uses its newest version.
     """
-    parts = [_newest(survivors, k) for k in range(servers)]
-    found = [part for part in parts if part is not None]
-    if len(found) < servers:
+    parts = [_find_newest_copy(survivors, k) for k in range(servers)]
+    available = [part for part in parts if part is not None]
+    if len(available) < servers:
         return False
-    clock = min(part.version for part in found)
-    if whole_clocks and any(part.version > clock + 1 for part in found):
+    clock = min(part.version for part in available)
+    if whole_clocks and any(part.version > clock + 1 for part in available):
         return False
-    arrays = [part.before if whole_clocks and part.version > clock else part.now for part in found]
-    begun = run.step - run.step_in_epoch
+    arrays = [part.before if whole_clocks and part.version > clock else part.now for part in available]
+    epoch_start = run.step - run.step_in_epoch
     survivors.count(run)
     if whole_clocks:
         run.step = _step_at(survivors, clock, run.step)
-        run.step_in_epoch = run.step - begun
+        run.step_in_epoch = run.step - epoch_start
         run.epoch_metrics = _metrics_at(survivors, clock)
     run.params[...] = np.concatenate([a["params"] for a in arrays] + [arrays[0]["buffers"]])
     for name in run.opt_state:
@@ -62,9 +62,9 @@ def restore(run: Run, survivors: SurvivorStates, servers: int, whole_clocks: boo
     return True
 
 
-def _newest(survivors: SurvivorStates, k: int) -> _Found | None:
-    """Slice k as its server, or the one that keeps a copy, has it."""
-    best: _Found | None = None
+def _find_newest_copy(survivors: SurvivorStates, k: int) -> _ShardCopy | None:
+    """Find the newest surviving copy of shard k."""
+    best: _ShardCopy | None = None
     for arrays in survivors.arrays.values():
         version = arrays.get(f"{PART}{k}/version")
         if version is not None and (best is None or version[0] > best.version):
@@ -72,23 +72,23 @@ def _newest(survivors: SurvivorStates, k: int) -> _Found | None:
                 {name.removeprefix(start): a for name, a in arrays.items() if name.startswith(start)}
                 for start in (f"{PART}{k}/now/", f"{PART}{k}/before/")
             ]
-            best = _Found(int(version[0]), *kinds)
+            best = _ShardCopy(int(version[0]), *kinds)
     return best
 
 
-def _step_at(survivors: SurvivorStates, clock: int, otherwise: int) -> int:
-    """run.step at the beginning of a clock."""
+def _step_at(survivors: SurvivorStates, clock: int, default: int) -> int:
+    """Return the step counter at the start of a clock."""
     for arrays in survivors.arrays.values():
         pulled, step, made, now = arrays[AT].tolist()
         if pulled == clock:
             return int(step)
         if made == clock:
             return int(now)
-    return otherwise
+    return default
 
 
 def _metrics_at(survivors: SurvivorStates, clock: int) -> Array:
-    """The figures of the epoch at the beginning of a clock."""
+    """Return the epoch's metric sums at the start of a clock."""
     total = np.zeros_like(next(iter(survivors.arrays.values()))[METRIC_SUMS])
     for arrays in survivors.arrays.values():
         total += arrays[METRIC_SUMS]

@@ -1,4 +1,4 @@
-"""The servers' end of the line: one thread that takes pushes, answers pulls, and keeps a copy of another slice."""
+"""The parameter server's request loop, which handles pushes, pulls and replication."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from sparkdl.strategies.parameter_server.weights import Applied, Contribution, R
 
 __all__ = ["ReplicaNeighbours", "Server"]
 
-SPARE_BYTES = 4096  # what a message may have beyond the numbers as they are
+SPARE_BYTES = 4096  # allowance for the header of an encoded push
 
 
 @dataclass
 class ReplicaNeighbours:
-    """`after` keeps a copy of this server's slice, and this server one, `replica`, of the slice of `before`; ranks."""
+    """A server's place in the replication ring: it backs up rank `before` and is backed up by `after`."""
 
     before: int
     after: int
@@ -31,13 +31,13 @@ class ReplicaNeighbours:
 
 
 class _StopClock:
-    """When to stop after a stop request: at the first clock that no worker has begun, the same for all."""
+    """Turns a stop request into a common stopping point: the first clock that no worker has started."""
 
     def __init__(self) -> None:
         self._begun, self._at = -1, -1
 
     def stops(self, pull: Request, clock: int) -> bool:
-        """Whether a worker that would begin a clock is to stop instead."""
+        """Return whether a worker must stop instead of starting `clock`."""
         if not pull.begins:
             return False
         if pull.stop_request:
@@ -57,18 +57,17 @@ class _StopClock:
 
 @dataclass
 class _Pull:
-    """A pull that waits: for the server's progress, then until the copy has all that the answer will hold."""
+    """A pending pull, which waits for the server's progress and then for the replica to catch up."""
 
     request: Request
     until: int | None = None  # version
 
 
 class Server:
-    """Serves the ranks 0..clients-1 until all have left: workers, and observers after them, which push nothing.
+    """Serves one shard to ranks 0..clients-1 until all of them have disconnected.
 
-    With neighbours a pull is answered only once the copy has all that had been pushed when its turn came: whatever a
-    worker knows of is on two hosts. others: the servers that need this one's part of a gradient's norm, and have
-    theirs. Errors: CommError.
+    With replication, a pull is answered only after the replica has acknowledged the preceding updates, so all weights
+    that a worker sees exist on two servers. `others` lists the servers that exchange partial gradient norms.
     """
 
     def __init__(
@@ -82,19 +81,19 @@ class Server:
         self._clients, self._shard, self._codec = clients, shard, codec
         self._neighbours, self._others = neighbours, others
         self._waiting: dict[int, _Pull] = {}
-        self._weighing: dict[int, int] = {}  # the clock whose weight a worker waits for
+        self._awaiting_weight: dict[int, int] = {}  # the clock whose weight a worker waits for
         self._stop = _StopClock()
-        self._copied = 0  # the version that the copy has
+        self._copied = 0  # the last version that the replica acknowledged
         if neighbours is not None:
             shard.made = []
 
     def serve(self, t: Transport) -> None:
         """Serve until all clients have left."""
         self._t = t
-        beside = {*self._others}
+        peers = {*self._others}
         if self._neighbours is not None:
-            beside |= {self._neighbours.before, self._neighbours.after}
-        present = [*range(self._clients), *sorted(beside)]
+            peers |= {self._neighbours.before, self._neighbours.after}
+        present = [*range(self._clients), *sorted(peers)]
         header = np.empty(len(Request._fields), np.int64)
         while any(rank < self._clients for rank in present):
             rank = t.wait_any(present)
@@ -103,7 +102,7 @@ class Server:
             t.recv(rank, TAG, header)
             request = Request(*header.tolist())
             if request.kind != RequestKind.LEAVE:
-                present.append(rank)  # the one just served comes last
+                present.append(rank)  # round-robin for fairness
                 self._receive(rank, request)
                 self._send_squares()
                 self._send_updates()
@@ -114,7 +113,7 @@ class Server:
     def _receive(self, rank: int, request: Request) -> None:
         shard, kind = self._shard, request.kind
         if kind == RequestKind.PUSH:
-            shard.push(self._contribution(rank, request))
+            shard.push(self._receive_push(rank, request))
         elif kind in (RequestKind.PULL, RequestKind.WATCH):
             self._waiting[rank] = _Pull(request)
             if kind == RequestKind.WATCH and request.stop_request:
@@ -126,17 +125,17 @@ class Server:
                 shard.add_squares(rank, request.clock, float(value[0]))
             else:
                 shard.expect(rank, request.clock, float(value[0]))
-                self._weighing[rank] = request.clock
+                self._awaiting_weight[rank] = request.clock
         elif kind == RequestKind.SLOTS:
             for name in sorted(shard.part.slots):
                 self._t.isend(rank, TAG, shard.part.slots[name].reshape(-1).copy())
         elif kind == RequestKind.COPY:
-            self._copy(rank, request)
+            self._update_replica(rank, request)
         elif kind == RequestKind.COPIED:
             self._copied = request.sequence
 
     def _send_squares(self) -> None:
-        """Send the other servers this one's part of the norm of a gradient that is to be clipped."""
+        """Send this shard's squared gradient norm to the other servers."""
         if not isinstance(self._shard, WholeClocks) or self._shard.squares is None:
             return
         (clock, squares), self._shard.squares = self._shard.squares, None
@@ -145,7 +144,7 @@ class Server:
                 self._t.isend(rank, TAG, each)
 
     def _send_updates(self) -> None:
-        """Send the server that keeps the copy what was made of pushes."""
+        """Forward the applied updates to the replica."""
         if self._neighbours is None or self._shard.made is None:
             return
         made, self._shard.made = self._shard.made, []
@@ -155,15 +154,15 @@ class Server:
                 self._t.isend(self._neighbours.after, TAG, each)
 
     def _send_weights(self) -> None:
-        """Send workers what the pushes of their clock weigh, once that is known."""
-        for worker, clock in list(self._weighing.items()):
+        """Send waiting workers the total sample weight of their clock, once it is known."""
+        for worker, clock in list(self._awaiting_weight.items()):
             assert isinstance(self._shard, WholeClocks)
             if (total := self._shard.total(worker, clock)) is not None:
-                del self._weighing[worker]
+                del self._awaiting_weight[worker]
                 self._t.isend(worker, TAG, np.array([total]))
 
     def _answer_pulls(self) -> None:
-        """Answer the ranks whose wait is over."""
+        """Reply to every pending pull whose conditions are met."""
         shard = self._shard
         for rank, pull in list(self._waiting.items()):
             wanted = pull.request
@@ -181,7 +180,7 @@ class Server:
         self._send(rank, shard.read(rank, request.clock) if rank < shard.workers else shard.weights())
 
     def _send(self, rank: int, weights: Array) -> None:
-        """Send the weights that a pull brings."""
+        """Send the weights in reply to a pull."""
         n = self._shard.part.params.size
         self._t.isend(rank, TAG, weights[:n])
         if weights.size > n:
@@ -191,12 +190,14 @@ class Server:
         self._t.isend(rank, TAG, np.array([self._shard.progress, self._stop.reached(request.clock)]))
         self._t.isend(rank, TAG, self._shard.losses_until(request.need))
 
-    def _copy(self, rank: int, request: Request) -> None:
-        """Make an update of the slice before this one in the copy."""
+    def _update_replica(self, rank: int, request: Request) -> None:
+        """Receive an update from the previous server and apply it to the local replica."""
         assert self._neighbours is not None
         t, replica = self._t, self._neighbours.replica
         if request.sequence != replica.version + 1:
-            raise CommError(f"update {request.sequence} came after {replica.version}", rank=t.rank, peer=rank)
+            raise CommError(
+                f"replica expected update {replica.version + 1}; got {request.sequence}", rank=t.rank, peer=rank
+            )
         t.recv(rank, TAG, factor := np.empty(1))
         t.recv(rank, TAG, mean := np.empty(replica.part.params.size if request.need else 0, replica.part.params.dtype))
         t.recv(rank, TAG, buffers := np.empty_like(replica.part.buffers))
@@ -208,7 +209,7 @@ class Server:
             for rank in present:
                 self._t.isend(rank, TAG, Request(RequestKind.LEAVE).array())  # not waited for: both may be leaving
 
-    def _contribution(self, rank: int, request: Request) -> Contribution:
+    def _receive_push(self, rank: int, request: Request) -> Contribution:
         """Receive a push."""
         t, shard, codec = self._t, self._shard, self._codec
         params = shard.part.params
@@ -216,15 +217,17 @@ class Server:
             t.recv(rank, TAG, vec := np.empty_like(params))
         else:
             if not 0 <= request.nbytes <= 2 * params.nbytes + SPARE_BYTES:
-                raise CommError(f"rank {rank} announces a push of {request.nbytes} bytes", rank=t.rank, peer=rank)
+                raise CommError(
+                    f"rank {rank} announced an invalid push size of {request.nbytes} bytes", rank=t.rank, peer=rank
+                )
             t.recv(rank, TAG, message := np.empty(request.nbytes, np.uint8))
             vec = np.zeros_like(params)
             if message.size:
                 codec.add_into(vec, message)
-        return self._with_figures(rank, request, vec)
+        return self._receive_trailer(rank, request, vec)
 
-    def _with_figures(self, rank: int, request: Request, vec: Array, numbers: Array | None = None) -> Contribution:
-        """Receive the end of a push, of which the parameters are there."""
+    def _receive_trailer(self, rank: int, request: Request, vec: Array, numbers: Array | None = None) -> Contribution:
+        """Receive the trailer of a push: buffers, sample weight, row count and loss."""
         buffers = self._shard.part.buffers
         self._t.recv(rank, TAG, rest := np.empty(buffers.size + 3, buffers.dtype))
         weight, rows, loss = rest[-3:].tolist()

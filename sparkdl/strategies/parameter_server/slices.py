@@ -1,4 +1,4 @@
-"""The settings of parameter servers, and how the weights are cut into the slices that they hold."""
+"""Resolved parameter server options and the sharding of the weights across servers."""
 
 from __future__ import annotations
 
@@ -25,14 +25,17 @@ from sparkdl.train.update import rate_at
 
 __all__ = ["WHOLE", "ServerSettings", "Slices"]
 
-WHOLE = ("t",)  # slots that are no vectors over the parameters: the optimizer's count of updates
+WHOLE = ("t",)  # optimizer state that is not sharded: the step counter
 
 
 @dataclass(frozen=True)
 class ServerSettings:
-    """A `ParameterServer` as its steps see it. quorum: contributions to an update of whole clocks, 0 without clocks.
+    """The options of a `ParameterServer`, resolved for a worker count.
 
-    lead: by how many contributions a worker may be ahead of the slowest; None: of any number.
+    Attributes:
+        local: Whether the workers run the optimizer.
+        quorum: Pushes per synchronous update, or 0 if pushes are applied on arrival.
+        lead: Staleness bound in clocks, or None for no bound.
     """
 
     servers: int
@@ -50,15 +53,17 @@ class ServerSettings:
 
 
 class Slices:
-    """The flat vector of the weights, cut into one slice for each server; the first one has the buffers, too.
+    """Splits the flat parameter vector into one contiguous shard per server; the first also holds the buffers.
 
-    factors: what workers send in place of some gradients. memories: of the compressor, one for each slice.
+    Attributes:
+        factors: The collector of factored gradients, if enabled.
+        memories: The compressor state for each shard.
     """
 
     def __init__(self, settings: ServerSettings, context: WorkerContext, group: WorkerGroup) -> None:
         self._settings, self._context, self._base = settings, context, context.run.step
         layout, optimizer = context.task.model.layout, context.task.optimizer
-        whole = settings.compressor != Uncompressed()  # some compress matrices
+        whole = settings.compressor != Uncompressed()  # some compressors need whole matrices
         self._bounds = slice_bounds(optimizer, layout, settings.servers, whole)
         self.factors: Factors | None = None
         if settings.factors:
@@ -66,33 +71,33 @@ class Slices:
             self.factors = Factors(layout, self._bounds)
         self._places = [slice(a, b) for a, b in pairwise(self._bounds)]
         self._segments = [segments_within(layout, place) for place in self._places]
-        self.memories = self._restored_memories(group) if whole else []
+        self.memories = self._restore_residuals(group) if whole else []
 
     def client(self, comm: Transport, first: int) -> ServerClient:
-        """Returns a worker's end of the line to the servers, which are the ranks from `first` on."""
+        """Create a client for the servers whose ranks start at `first`."""
         settings, seed = self._settings, self._context.task.training.seed
         return SliceClient(
             comm, first, self._bounds, settings.compressor, self.memories, seed, self.factors, bool(settings.quorum)
         )
 
     def pulled(self, params: Array) -> Array:
-        """Returns what a pull is to fill of a worker's parameters."""
+        """Return the buffer that a pull fills."""
         return params
 
     def accept(self, pulled: Array, params: Array) -> None:
-        """Take what a pull has filled into the parameters, or a copy of them."""
+        """Copy a filled pull buffer into a parameter vector."""
         if pulled is not params:
             params[...] = pulled
 
     def server(
         self, k: int, clients: int, shard: WeightShard, neighbours: ReplicaNeighbours | None, others: Sequence[int]
     ) -> Server:
-        """Returns the server of slice k, which `shard` holds."""
+        """Create the server for shard k."""
         codec = self._settings.compressor if self.factors is None else self.factors.codecs[k]
         return Server(clients, shard, codec, neighbours, others)
 
     def take(self, k: int) -> WeightSlice:
-        """Returns slice k as the run has it, as a copy."""
+        """Copy shard k out of the training state."""
         settings, run, part, n = self._settings, self._context.run, self._places[k], self._bounds[-1]
         params, buffers = run.params[part].copy(), run.params[n:].copy() if k == 0 else run.params[:0].copy()
         previous: Any = {} if settings.replicate and settings.quorum else None  # slices may be a clock apart
@@ -101,19 +106,19 @@ class Slices:
         return WeightSlice(params, buffers, slots, self._update(params, slots, self._segments[k]), previous)
 
     def _update(self, params: Array, slots: dict[str, Array], segments: Sequence[Segment]) -> Update:
-        """Returns what changes parameters and slots: the optimizer, or, where workers run it, the sum of both."""
+        """Build a shard's update function: the optimizer, or plain addition if workers push weight changes."""
         task, run, base = self._context.task, self._context.run, self._base
         if self._settings.local:
             return _add_to(params)
 
         def update(grad: Array, factor: float, step: int) -> None:
-            lr = rate_at(task, base + step, run.schedule_state)  # it changes between epochs, when no worker pushes
+            lr = rate_at(task, base + step, run.schedule_state)  # the schedule state changes only between epochs
             task.optimizer.step(params, grad, slots, lr * factor, segments)
 
         return update
 
-    def _restored_memories(self, group: WorkerGroup) -> list[CompressorState]:
-        """One for each server's slice."""
+    def _restore_residuals(self, group: WorkerGroup) -> list[CompressorState]:
+        """Create each shard's compressor state and restore it from a checkpoint if possible."""
         settings, context = self._settings, self._context
         memories = [
             settings.compressor.init(part.stop - part.start, context.run.params.dtype, segments)
@@ -125,7 +130,7 @@ class Slices:
 
 
 def _add_to(params: Array) -> Update:
-    """Returns an update that adds a change to the parameters."""
+    """Build an update function that adds a weight change to `params`."""
 
     def update(change: Array, factor: float, step: int) -> None:
         if factor != 1:

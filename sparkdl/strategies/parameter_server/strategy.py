@@ -1,7 +1,4 @@
-"""Weights on servers: workers push gradients, or changes, and pull the new weights, more or less in step.
-
-The sources are named in `weights`.
-"""
+"""The parameter server strategy. The `weights` module lists the references."""
 
 from __future__ import annotations
 
@@ -13,8 +10,9 @@ from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.data import Placement
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.recovery import SurvivorStates
-from sparkdl.errors import ConfigError, InvalidValueError
+from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, NATURAL
+from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.strategies.parameter_server.recovery import restore
 from sparkdl.strategies.parameter_server.weights import Damping
 from sparkdl.strategies.parameter_server.worker import AsyncServerSteps, ClockSteps, ServerSettings
@@ -23,46 +21,37 @@ from sparkdl.train import Run, Task, Training
 
 __all__ = ["ParameterServer"]
 
-CHOICES = {
-    "consistency": ("bsp", "ssp", "async"),
-    "update_on": ("servers", "workers"),
-    "damping": ("staleness", "workers", "none"),
-}
-
 
 @dataclass(frozen=True)
 class ParameterServer(PeerStrategy):
-    """The weights are cut into slices, one on each of `servers` workers (0: on all), where a thread serves it.
+    """Keep the weights on sharded servers, to which workers push gradients or weight changes.
 
-    consistency: "bsp" makes one update of the contributions of all workers, as allreduce does. "ssp" makes an update of
-    each contribution as it comes, and a worker may be `staleness` contributions ahead of the slowest: the weights that
-    it pulls have all contributions up to so many before its own. With staleness 0 it is bsp. "async" has no bound, and
-    a queue assigns the minibatches of an epoch to free workers.
+    Gradient clipping applies to the mean over all workers with "bsp", and otherwise to each worker or group. The
+    history records the staleness of the pushes and the number of dropped pushes.
 
-    update_on: the optimizer runs on the "servers", on gradients; or each of the "workers" runs its own for `window`
-    updates and pushes the change of its weights (Downpour). Servers that update at each push, from gradients that are
-    all somewhat stale, need less momentum than usual; workers that update do not. damping: what a contribution that is
-    applied as it comes is multiplied with: "staleness", 1 / (1 + updates since the worker's last read); "workers", 1 /
-    P; or "none". backup: with bsp, an update is made of the first P - backup contributions, and later ones are dropped.
+    Args:
+        consistency: "bsp" combines all workers' pushes into one update, like allreduce. "ssp" applies each push on
+            arrival, with bounded staleness. "async" has no bound and assigns minibatches through a work queue.
+        staleness: With "ssp", how many pushes a worker may be ahead of the slowest. 0 equals "bsp".
+        servers: Number of shards, each served by a thread on one worker. 0 uses all workers.
+        update_on: Where the optimizer runs. With "workers", weight changes are pushed (Downpour SGD). With "servers"
+            and stale gradients, use less momentum than usual.
+        window: Local steps between two pushes. Requires `update_on="workers"`.
+        damping: Scale of a push that is applied on arrival: "staleness" is 1 / (1 + staleness), "workers" is 1 / P, and
+            "none" is 1.
+        backup: With "bsp", the number of slowest pushes that each update drops.
+        replicate: Keep a synchronous replica of each shard on the next server, so that a failure loses no update.
+        compressor: Compressor for pushes, with error feedback on the worker.
+        trace: Folder on the workers' disks to which each server logs every push and pull as JSON Lines.
+        group: Number of consecutive workers that sum their gradients and act as one client. Staleness, damping and
+            backup then count groups.
+        dedicated: Reserve the first `servers` workers for serving. They hold no data but count as workers.
+        factors: Push dense layers' gradients as low-rank factors when that is smaller (Chilimbi et al. 2014). Ignored
+            with local updates, groups, gradient accumulation, compression, sparse embeddings, or clipping by value
+            outside "bsp".
 
-    replicate: each server also keeps a copy of the slice before its own, and no worker is answered before the copy is
-    up to date: when a worker is lost, training goes on from what the others have, and no update is lost with a server.
-
-    group: so many consecutive workers act as one; the last group may be smaller. Servers move as many times fewer
-    bytes. The first worker of a group, its leader, pushes the sum of their gradients, pulls the weights and broadcasts
-    them. Between groups the consistency is as set; staleness, damping and backup count groups. dedicated: the first
-    `servers` workers only serve; they hold no rows, and the others train. training.workers counts both.
-
-    factors: of a dense layer, x and delta are pushed in place of the gradient x^T delta wherever they are smaller,
-    which depends on the worker's rows of the minibatch (Chilimbi et al. 2014). That goes with update_on = "servers",
-    group 1 and accumulate 1, without compressor, and with clip_value in bsp only; otherwise it has no effect. It has
-    none either with large tables, of which workers pull and push the rows that they look up, unless compressor or
-    replicate is set.
-
-    training.clip_* clip the mean gradient of an update, as in the other modes: in bsp over all workers, else of one
-    worker or group. compressor: of what is pushed, with error feedback on the worker. trace: a folder on the workers'
-    disks into which each server writes, as JSON lines, every push and read in the order in which they took effect. The
-    history has the staleness, in updates of others, and the number of dropped pushes.
+    Raises:
+        ConfigError: If two options are incompatible.
     """
 
     consistency: Literal["bsp", "ssp", "async"] = "ssp"
@@ -81,57 +70,46 @@ class ParameterServer(PeerStrategy):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        for name, known in CHOICES.items():
-            if getattr(self, name) not in known:
-                raise InvalidValueError(f"{name} must be one of {', '.join(known)}; got {getattr(self, name)!r}.")
         if self.dedicated and not self.servers:
-            raise ConfigError("dedicated servers are so many of the workers: set strategy.servers to 1 or more.")
-        if self.window > 1 and self.update_on == "servers":
-            raise InvalidValueError(
-                f"window = {self.window}: between two pushes workers update weights of their own. "
-                'Set update_on = "workers".'
-            )
-        if self.backup and not (self.whole_clocks and self.window == 1 and self.update_on == "servers"):
-            raise InvalidValueError(
-                f'backup = {self.backup} goes with consistency = "bsp", update_on = "servers" and window 1 only.'
-            )
+            raise ConfigError("Dedicated servers need an explicit count; got 0. Set strategy.servers to 1 or more.")
+        check_compatibility(self)
 
     def workers_within(self, slots: int) -> int:
-        """As `PeerStrategy.workers_within`: one must train beside dedicated servers."""
-        return slots if slots > self._idle else 0
+        """Return the usable worker count, or 0 if dedicated servers would take every slot."""
+        return slots if slots > self._num_dedicated else 0
 
     def placement(self, workers: int) -> Placement:
-        """As `Strategy.placement`: dedicated servers, which are the first ranks, read nothing."""
-        if self._idle >= workers:
+        """Assign data shards to all ranks except dedicated servers. See `Strategy.placement`."""
+        if self._num_dedicated >= workers:
             raise ConfigError(
                 f"strategy.servers = {self.servers} dedicated servers of {workers} workers leave none to train. Raise "
                 "training.workers, which counts both, or lower strategy.servers."
             )
-        return Placement.of(workers, self._idle)
+        return Placement.of(workers, self._num_dedicated)
 
     @property
-    def _idle(self) -> int:
+    def _num_dedicated(self) -> int:
         return self.servers if self.dedicated else 0
 
     @property
     def whole_clocks(self) -> bool:
-        """Whether an update is made of one contribution of each worker."""
+        """Whether updates are bulk-synchronous, combining one push from each worker."""
         return self.consistency == "bsp" or (self.consistency == "ssp" and self.staleness == 0)
 
     def check(self, task: Task, workers: int) -> None:
-        """Errors: ConfigError for more servers or backup workers than there are workers for."""
+        """Raise ConfigError if there are too few workers for the servers, replicas or backup workers."""
         if self.servers > workers:
-            raise ConfigError(f"strategy.servers = {self.servers}, but there are {workers} workers to serve on.")
+            raise ConfigError(f"strategy.servers must not exceed the {workers} workers; got {self.servers}.")
         if self.replicate and (self.servers or workers) < 2:
-            raise ConfigError("strategy.replicate keeps a copy on another server; there is only one. Take two or more.")
-        groups, what = self._groups(workers), "workers" if self.group == 1 else f"groups of {self.group} workers"
+            raise ConfigError("strategy.replicate requires at least two servers; got 1. Raise strategy.servers.")
+        groups, unit = self._count_groups(workers), "workers" if self.group == 1 else f"groups of {self.group} workers"
         if self.backup >= groups:
             raise ConfigError(
-                f"strategy.backup = {self.backup} of {groups} {what} leaves none whose contribution counts."
+                f"strategy.backup must be less than the {groups} {unit} that push gradients; got {self.backup}."
             )
 
     def simulated(self, workers: int) -> simulate.SimulatedMode:
-        """As `Strategy.simulated`."""
+        """Describe the parameter servers to the performance simulator. See `Strategy.simulated`."""
         consistency = "bsp" if self.whole_clocks else self.consistency
         return simulate.SimulatedServers(
             consistency,
@@ -144,20 +122,20 @@ class ParameterServer(PeerStrategy):
         )
 
     def recover(self, run: Run, survivors: SurvivorStates) -> bool:
-        """As `PeerStrategy.recover`: the slices of lost servers come from their copies."""
+        """Restore the shards of lost servers from their replicas. See `PeerStrategy.recover`."""
         return self.replicate and restore(run, survivors, self.servers or survivors.size, self.whole_clocks)
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
-        """As `PeerStrategy.steps`."""
+        """Create the bounded-staleness or asynchronous step implementation for one rank."""
         size = context.comm.size
         settings = ServerSettings(
             servers=self.servers or size,
             group=self.group,
-            dedicated=self._idle,
+            dedicated=self._num_dedicated,
             factors=self._sends_factors(context.task.training),
             local=self.update_on == "workers",
             window=self.window,
-            quorum=self._groups(size) - self.backup if self.whole_clocks else 0,
+            quorum=self._count_groups(size) - self.backup if self.whole_clocks else 0,
             lead=None if self.consistency == "async" else 0 if self.whole_clocks else self.staleness,
             damping=self.damping,
             replicate=self.replicate,
@@ -171,5 +149,5 @@ class ParameterServer(PeerStrategy):
         clipped_whole = training.clip.value is None or self.whole_clocks  # by servers, which have the product
         return self.factors and plain and training.accumulate == 1 and clipped_whole
 
-    def _groups(self, workers: int) -> int:
-        return -(-(workers - self._idle) // self.group)
+    def _count_groups(self, workers: int) -> int:
+        return -(-(workers - self._num_dedicated) // self.group)

@@ -1,6 +1,6 @@
-"""Large tables on parameter servers: workers pull and push the rows that they look up, and servers update no others.
+"""Sparse embeddings on parameter servers: workers pull and push only the rows that they look up.
 
-Li et al. 2014 (parameter server, OSDI), section 3: values by key, where a message has the keys that it is about.
+This is the key-value interface of Li et al. 2014 (OSDI), section 3.
 """
 
 from __future__ import annotations
@@ -28,11 +28,10 @@ UpdateOf = Callable[[Array, dict[str, Array], Sequence[Segment]], Update]
 
 
 class TableSlices(Slices):
-    """A model with large tables, of which server k has the rows k, k + m, k + 2 m, ... of every parameter.
+    """Row-wise sharding over m servers: server k holds rows k, k + m, k + 2 m, ... of every parameter.
 
-    A pull brings all but the tables, of which workers `fetch` some rows.
-
-    whole: the model with all of them. nothing: with none.
+    A pull returns the dense parameters, and `fetch` returns embedding rows. `whole` is the working set of all rows, and
+    `nothing` is the empty working set.
     """
 
     _client: TableClient
@@ -48,7 +47,7 @@ class TableSlices(Slices):
 
     @staticmethod
     def suit(settings: ServerSettings, context: WorkerContext) -> bool:
-        """Whether workers may send rows: compressors and copies are for slices of the flat vector."""
+        """Return whether sparse transfers apply. Compression and replication need contiguous shards."""
         plain = settings.compressor == Uncompressed() and not settings.replicate
         return plain and context.task.tables is not None
 
@@ -57,7 +56,7 @@ class TableSlices(Slices):
         return self._client
 
     def fetch(self, rows: Array, *into: Array) -> None:
-        """Bring rows up to date in vectors of the whole model. All members of a worker group call it with the same."""
+        """Fetch embedding rows into full parameter vectors. Collective over the worker group."""
         places, numbers = zip(*self._shards.by_rank(rows), strict=True)
         held = [rows[at] for at in places]
         ends = np.cumsum([self.whole.count(of_server) for of_server in held])
@@ -89,7 +88,7 @@ class TableSlices(Slices):
 
 
 class TableClient(ServerClient):
-    """What a worker sends to servers that hold tables, and gets from them. whole: as of `TableSlices`."""
+    """Client for servers with row-wise shards of sparse embedding tables."""
 
     def __init__(self, transport: Transport, first: int, shards: TableShards, whole: WorkingSet) -> None:
         super().__init__(transport, first, shards.size)
@@ -114,21 +113,21 @@ class TableClient(ServerClient):
             each.wait()
 
     def fetch(self, numbers: Sequence[Array], into: Sequence[Array]) -> None:
-        """Fill `into`, an array for each server, with its rows of these numbers."""
+        """Fetch the rows `numbers[k]` from each server k into `into[k]`."""
         for rank, wanted in zip(self._ranks, numbers, strict=True):
-            self._ask(rank, wanted)
+            self._request_rows(rank, wanted)
         for rank, values in zip(self._ranks, into, strict=True):
             self.meter.recv(rank, TAG, values)
 
     def slots(self, like: Dtypes, whole: Sequence[str], rows: Array | None = None) -> dict[str, Array]:
         rows = self._whole.rows if rows is None else rows
-        found = {}
+        state = {}
         for number, name in enumerate(sorted(like), 1):
             size = 1 if name in whole else self._parts[0].whole.num_trainable
-            slot = found[name] = np.zeros(size, like[name])  # takes memory where it is written
+            slot = state[name] = np.zeros(size, like[name])  # untouched pages use no memory
             common = np.empty(0 if name in whole else self._common[0].whole.num_trainable, like[name])
             for rank, part, (at, numbers) in zip(self._ranks, self._common, self._shards.by_rank(rows), strict=True):
-                self._ask(rank, numbers, number)
+                self._request_rows(rank, numbers, number)
                 if name in whole:
                     self.meter.recv(rank, TAG, slot)
                     continue
@@ -138,10 +137,10 @@ class TableClient(ServerClient):
                 self._whole.set_entries(slot, rows[at], own[n:])
             if name not in whole:
                 self._whole.set_common(slot, common)
-        return found
+        return state
 
-    def _ask(self, rank: int, numbers: Array, slot: int = 0) -> None:
-        """Ask a server for rows, as `TableSlice.rows` gives them."""
+    def _request_rows(self, rank: int, numbers: Array, slot: int = 0) -> None:
+        """Request embedding rows, or their optimizer state, from one server."""
         for each in (Request(RequestKind.ROWS, slot, nbytes=numbers.nbytes).array(), numbers):
             self.meter.isend(rank, TAG, each).wait()
 
@@ -152,9 +151,9 @@ class TableClient(ServerClient):
 
 
 class TableSlice(WeightSlice):
-    """What a server holds of a model with large tables: an update is one of the rows that workers have sent.
+    """A server's row-wise shard, whose updates touch only the embedding rows that workers pushed.
 
-    held: no row of that, as `TableShards.held` has it. vec: its parameters and buffers.
+    `held` is the shard's empty working set, and `vec` holds its parameters and buffers.
     """
 
     def __init__(self, held: WorkingSet, vec: Array, slots: dict[str, Array], update_of: UpdateOf) -> None:
@@ -163,13 +162,13 @@ class TableSlice(WeightSlice):
         super().__init__(vec[:n], vec[n:], slots, update_of(vec[:n], slots, layout.trainable_segments))
         self._held, self._vec, self._update_of = held, vec, update_of
         self.whole = held.joined([np.arange(held.tables.bounds[-1])])
-        self.common = held.layout.num_trainable  # entries of a push that are no rows of tables
+        self.common = held.layout.num_trainable  # number of dense entries in a push
 
     def weights(self) -> Array:
         return self.whole.common(self._vec)
 
     def rows(self, numbers: Array, slot: int = 0) -> Array:
-        """Returns rows of the tables as they are, or what the optimizer's n-th slot has for them, after all else."""
+        """Return embedding rows or, for `slot` n > 0, the dense part and those rows of optimizer state n."""
         if not slot:
             return self.whole.entries(self._vec, numbers)
         name = sorted(self.slots)[slot - 1]
@@ -203,34 +202,36 @@ class TableSlice(WeightSlice):
 
 
 class TableServer(Server):
-    """Takes pushes of rows, and answers those who ask for some."""
+    """A server that also handles sparse pushes and row requests."""
 
     def _receive(self, rank: int, request: Request) -> None:
         if request.kind == RequestKind.ROWS:
-            self._t.isend(rank, TAG, self._slice.rows(self._numbers(rank, request), request.sequence))
+            self._t.isend(rank, TAG, self._slice.rows(self._receive_indices(rank, request), request.sequence))
         else:
             super()._receive(rank, request)
 
     def _send(self, rank: int, weights: Array) -> None:
         self._t.isend(rank, TAG, weights)
 
-    def _contribution(self, rank: int, request: Request) -> Contribution:
-        part, numbers = self._slice, self._numbers(rank, request)
+    def _receive_push(self, rank: int, request: Request) -> Contribution:
+        part, numbers = self._slice, self._receive_indices(rank, request)
         length = part.common + part.whole.count(numbers)
         self._t.recv(rank, TAG, vec := np.empty(length, part.params.dtype))
-        return self._with_figures(rank, request, vec, numbers)
+        return self._receive_trailer(rank, request, vec, numbers)
 
     @property
     def _slice(self) -> TableSlice:
         assert isinstance(self._shard.part, TableSlice)
         return self._shard.part
 
-    def _numbers(self, rank: int, request: Request) -> Array:
-        """Receives the numbers of rows, ascending."""
+    def _receive_indices(self, rank: int, request: Request) -> Array:
+        """Receive and validate sorted row indices."""
         t, size = self._t, int(self._slice.whole.tables.bounds[-1])
         if not 0 <= request.nbytes <= 8 * size:
-            raise CommError(f"rank {rank} names rows in {request.nbytes} bytes", rank=t.rank, peer=rank)
+            raise CommError(
+                f"rank {rank} announced an invalid row index size of {request.nbytes} bytes", rank=t.rank, peer=rank
+            )
         t.recv(rank, TAG, numbers := np.empty(request.nbytes // 8, np.int64))
         if len(numbers) and (numbers[0] < 0 or numbers[-1] >= size or (np.diff(numbers) <= 0).any()):
-            raise CommError(f"rank {rank} names rows that are not here, or not in order", rank=t.rank, peer=rank)
+            raise CommError(f"rank {rank} sent row indices that are out of range or unsorted", rank=t.rank, peer=rank)
         return numbers

@@ -1,4 +1,4 @@
-"""The weights that one parameter server holds, and how contributions change them. No messages, no threads.
+"""The state and update rules of one parameter server shard, independent of messaging and threads.
 
 Li et al. 2014 (parameter server, OSDI), Ho et al. 2013 (stale synchronous parallel, NeurIPS), Dean et al. 2012
 (Downpour, NeurIPS), Chen et al. 2016 (backup workers, arXiv:1604.00981), Jiang et al. 2017 (DynSGD, SIGMOD).
@@ -31,16 +31,22 @@ __all__ = [
 Damping = Literal["staleness", "workers", "none"]
 Event = dict[str, Any]
 Update = Callable[[Array, float, int], None]
-"""update(mean, factor, step): change the slice's parameters, `factor` of the way, with the learning rate of `step`."""
+"""update(mean, factor, step): update the shard with the learning rate of `step`, scaled by `factor`."""
 
 
 class Contribution(NamedTuple):
-    """What a worker pushes to one server.
+    """One push from a worker to a server.
 
-    `vec` is of this server's slice: to whole clocks the sum of gradients, or of changes times their weight; else their
-    mean. `buffers` are rows x their next value, on the server that has them; `loss` is a sum. `sequence` numbers a
-    worker's pushes, from 1; `clock` counts those that it had made before. `numbers` are those of the table rows that
-    `vec` is about, where it is not about all (see `TableSlice`).
+    Attributes:
+        worker: The client's rank.
+        sequence: The push's sequence number, starting at 1.
+        clock: Number of earlier clocks of this worker.
+        vec: The gradient or weight change for this shard: a weighted sum with BSP, and otherwise a mean.
+        buffers: The new buffer values times `rows`.
+        weight: Total sample weight.
+        rows: Number of samples.
+        loss: Summed loss.
+        numbers: Embedding row indices of a sparse push.
     """
 
     worker: int
@@ -55,7 +61,7 @@ class Contribution(NamedTuple):
 
 
 class Applied(NamedTuple):
-    """An update as it was made, for the server that keeps a copy: `mean` is empty where it changed nothing."""
+    """An applied update, forwarded to the replica. `mean` is empty if the weights did not change."""
 
     version: int
     step: int
@@ -66,7 +72,7 @@ class Applied(NamedTuple):
 
 @dataclass
 class Figures:
-    """Of an epoch: pushes that counted, those that came too late, and by how many updates the others were stale."""
+    """Per-epoch push statistics: applied and dropped counts, and total and maximum staleness."""
 
     counted: int = 0
     dropped: int = 0
@@ -76,9 +82,9 @@ class Figures:
 
 @dataclass
 class WeightSlice:
-    """A slice of the weights with its optimizer's slots and, on the first server, the buffers; all change in place.
+    """A shard of the weights with its optimizer state and buffers, all updated in place.
 
-    `previous`, if it is set, holds the arrays as they were before the last update.
+    If `previous` is not None, it holds a copy of the arrays from before the last update.
     """
 
     params: Array
@@ -88,22 +94,22 @@ class WeightSlice:
     previous: dict[str, Array] | None = None
 
     def weights(self) -> Array:
-        """What a pull brings, as a copy: [params | buffers]."""
+        """Copy the shard as [params | buffers] for a pull."""
         return np.concatenate((self.params, self.buffers))
 
     def total(self, contributions: Sequence[Contribution]) -> tuple[Array, Array | None]:
-        """Adds up, and uses up, what contributions have for the parameters; with the table rows that this is about."""
+        """Sum pushes, overwriting the first; return the sum and its embedding row indices, if sparse."""
         first, *others = contributions
         for c in others:
             np.add(first.vec, c.vec, out=first.vec)
         return first.vec, None
 
     def arrays(self) -> dict[str, Array]:
-        """Everything by name."""
+        """Return the parameters, buffers and optimizer state by name."""
         return {"params": self.params, "buffers": self.buffers} | {f"slots/{n}": a for n, a in self.slots.items()}
 
     def step(self, mean: Array, buffers: Array, factor: float, step: int, numbers: Array | None = None) -> None:
-        """Make an update, unless the mean is empty; buffers are the next ones. numbers: as `total` returns them."""
+        """Replace the buffers and apply the update `mean`, unless it is empty."""
         if self.previous is not None:
             self.previous = {name: array.copy() for name, array in self.arrays().items()}
         self.buffers[...] = buffers
@@ -113,10 +119,10 @@ class WeightSlice:
 
 @dataclass
 class WeightShard(ABC):
-    """One slice of the weights as a server has it, changed by pushes.
+    """Base class of the consistency rules that apply pushes to a server's shard.
 
-    A push counts once, however often it is delivered. `version` counts updates since the launch. With `trace`, every
-    push and read is recorded, in the order in which they took effect. `made`, if it is set, collects what was applied.
+    Duplicate pushes are ignored. `version` counts the updates since launch. If not None, `trace` logs every push and
+    pull, and `made` collects the applied updates for replication.
     """
 
     part: WeightSlice
@@ -132,24 +138,24 @@ class WeightShard(ABC):
         self._last = [0] * self.workers
         self._seen = [0] * self.workers
         self._copy: Array | None = None
-        self.losses = np.zeros(2)  # of all pushes that counted: the sum of losses, that of weights
+        self.losses = np.zeros(2)  # cumulative loss and sample weight of the accepted pushes
 
     @property
     @abstractmethod
     def progress(self) -> int:
-        """What a read may wait for."""
+        """The progress counter that pulls wait on."""
 
     @property
     def closed(self) -> int:
-        """The clocks before this one take no more pushes."""
+        """The first clock that still accepts pushes."""
         return 0
 
     @abstractmethod
     def take(self, c: Contribution) -> bool:
-        """Use a new contribution as the mode does; False where it comes too late."""
+        """Apply or queue a new push; return False if it is too late."""
 
     def push(self, c: Contribution) -> bool:
-        """Take a contribution that has arrived; whether it counts."""
+        """Handle an incoming push and return whether it was accepted."""
         if c.sequence <= self._last[c.worker]:
             return False
         self._last[c.worker] = c.sequence
@@ -157,22 +163,22 @@ class WeightShard(ABC):
         self.clocks[c.worker] = max(self.clocks[c.worker], c.clock + 1)
         counts = self.take(c)
         self.losses += counts * np.array([c.loss, c.weight])
-        self._count(stale, counts)
+        self._record_staleness(stale, counts)
         self._record("push", c.worker, c.clock, counted=counts, staleness=stale)
         return counts
 
     def read(self, worker: int, clock: int) -> Array:
-        """`weights`, for a worker that has made `clock` pushes."""
+        """Return the weights to a worker and record which version it saw."""
         self._seen[worker] = self.version
         self._record("read", worker, clock, slowest=min(self.clocks))
         return self.weights()
 
     def losses_until(self, clock: int) -> Array:
-        """Sums of losses and weights (2,) over the pushes of so many clocks, or over all so far where none close."""
+        """Return the cumulative loss and sample weight (2,), up to `clock` if updates are synchronous."""
         return self.losses.copy()
 
     def weights(self) -> Array:
-        """What a pull brings, for a rank that pushes nothing. Not to be changed."""
+        """Return a cached snapshot of the shard, which callers must not modify."""
         if self._copy is None:
             self._copy = self.part.weights()
         return self._copy
@@ -180,7 +186,7 @@ class WeightShard(ABC):
     def _apply(
         self, mean: Array, buffers: Array, rows: float, factor: float, step: int, numbers: Array | None = None
     ) -> None:
-        """Make the next version; an empty mean changes nothing, nor do buffers of no rows."""
+        """Apply one update and increment the version. Buffers keep their values if `rows` is 0."""
         self._copy = None
         following = np.divide(buffers, rows, out=buffers) if rows > 0 else self.part.buffers.copy()
         self.version += 1
@@ -188,11 +194,11 @@ class WeightShard(ABC):
             self.made.append(Applied(self.version, step, factor, mean.copy(), following))
         self.part.step(mean, following, factor, step, numbers)
 
-    def _count(self, stale: int, counts: bool) -> None:
-        found = self.figures
-        found.counted, found.dropped = found.counted + counts, found.dropped + (not counts)
+    def _record_staleness(self, stale: int, counts: bool) -> None:
+        stats = self.figures
+        stats.counted, stats.dropped = stats.counted + counts, stats.dropped + (not counts)
         if counts:
-            found.stale, found.stalest = found.stale + stale, max(found.stalest, stale)
+            stats.stale, stats.stalest = stats.stale + stale, max(stats.stalest, stale)
 
     def _record(self, event: str, worker: int, clock: int, **more: Any) -> None:
         if self.trace is not None:
@@ -201,11 +207,9 @@ class WeightShard(ABC):
 
 @dataclass
 class OnArrival(WeightShard):
-    """An update for each push as it comes. `damping` is what its step is multiplied with.
+    """A server shard that applies each push immediately, scaled according to `damping`.
 
-    staleness: 1 / (1 + updates since the worker's last read), which comes to about 1 / P where all are equally fast.
-    workers: 1 / P, so that one push of each moves as far as a synchronous update. none: 1. Buffers are those of the
-    last to come. `bounded`: reads wait for the slowest worker (stale synchronous), otherwise for a number of pushes.
+    Buffers come from the latest push. With `bounded`, pulls wait for the slowest worker (stale synchronous parallel).
     """
 
     damping: Damping = "staleness"
@@ -213,7 +217,7 @@ class OnArrival(WeightShard):
 
     @property
     def progress(self) -> int:
-        """Pushes of the slowest worker, or of all."""
+        """The slowest worker's clock if staleness is bounded, and otherwise the total push count."""
         return min(self.clocks) if self.bounded else self.version
 
     def take(self, c: Contribution) -> bool:
@@ -226,12 +230,12 @@ class OnArrival(WeightShard):
 
 @dataclass
 class Replica:
-    """A copy of another server's slice, kept up by the updates that it made: the same bits."""
+    """A bitwise identical backup of another server's shard, maintained by replaying its updates."""
 
     part: WeightSlice
     version: int = 0
 
     def follow(self, applied: Applied) -> None:
-        """Make the next update as the other server made it."""
+        """Replay the primary server's next update."""
         self.part.step(applied.mean, applied.buffers, applied.factor, applied.step)
         self.version = applied.version

@@ -1,4 +1,4 @@
-"""How workers train with parameter servers: in clocks that keep more or less in step, or each at its own pace."""
+"""The worker's training step with parameter servers."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from sparkdl.train.update import learning_rate
 
 __all__ = ["AsyncServerSteps", "ClockSteps", "ServerSettings"]
 
-UNKNOWN = -1  # in place of the rows that have changed, where any may have
+UNKNOWN = -1  # sentinel row index: any embedding row may have changed
 
 
 class _ServerSteps(WorkerSteps):
-    """What both ways have in common."""
+    """Shared base of the bounded-staleness and asynchronous parameter server steps."""
 
     node: ServerNode
     _pusher: Pusher
@@ -36,7 +36,7 @@ class _ServerSteps(WorkerSteps):
     _known: Array = np.zeros(2)  # sums of losses and weights of the pushes observed so far
 
     def observed(self, losses: Array, rows: int) -> StepSums:
-        """A step of others, from sums over all pushes until then (2,)."""
+        """Build a step summary on a non-training rank from the server's cumulative loss and weight."""
         loss, weight = (losses - self._known).tolist()
         self._known = losses
         return StepSums(loss, weight, rows, learning_rate(self.context.task, self.context.run), 0.0)
@@ -65,10 +65,7 @@ class _ServerSteps(WorkerSteps):
         return super().figures() | self.node.figures()
 
     def _pull_all(self, need: int) -> Array:
-        """The weights with all that has been pushed. Of large tables, rows travel that some rank has changed.
-
-        All ranks call it together, and know these rows afterwards.
-        """
+        """Pull the up-to-date weights, including the embedding rows that any rank modified. Collective."""
         run, changed = self.context.run, self.changed_rows()
         if self.node.tables is not None:
             own = np.array([UNKNOWN]) if changed is None else changed.rows
@@ -78,20 +75,20 @@ class _ServerSteps(WorkerSteps):
         return self.node.pull_all(self._pusher.clock, need, None if changed is None else changed.rows)
 
     def _with_rows(self, step: Step) -> Step:
-        """The step with the rows of large tables that it has changed, on the servers or here."""
+        """Attach the modified embedding rows to a step result."""
         return step if self.node.tables is None else step._replace(changed=self._pusher.rows)
 
 
 class ClockSteps(_ServerSteps):
-    """A worker's pull waits until others have come so far; all make the same number of updates in an epoch.
+    """BSP and SSP steps, in which a pull blocks until the slowest worker is within the staleness bound.
 
-    Dedicated ranks observe every clock, so that their loop goes on with that of the others.
+    Dedicated servers observe each clock, so that their training loop advances with the workers'.
     """
 
     def __init__(self, settings: ServerSettings, context: WorkerContext) -> None:
         super().__init__(context)
         self.group = group = WorkerGroup(context.comm, context.new_group, settings.group, settings.dedicated)
-        _restore_slots(settings, context, group)
+        _restore_optimizer_state(settings, context, group)
         self.node = ServerNode(settings, context, group)
         self._settings, self._pusher = settings, Pusher(settings, context, self.node, group)
 
@@ -107,26 +104,26 @@ class ClockSteps(_ServerSteps):
     def _train(self, epoch: int, index: int) -> Step:
         context, run, pusher, at = self.context, self.context.run, self._pusher, self.context.run.step
         if pusher.made == 0 or not self._settings.local:
-            asked = time.perf_counter()
+            wait_started = time.perf_counter()
             stop, behind = self._pull()
-            context.spent_s["exposed"] += time.perf_counter() - asked
-            run.step += behind  # a late worker goes on where the others are
+            context.spent_s["exposed"] += time.perf_counter() - wait_started
+            run.step += behind  # a straggler skips the clocks that closed without it
             left = context.task.steps_per_epoch - index
-            if stop or behind >= left or (behind and self._is_due()):
+            if stop or behind >= left or (behind and self._is_checkpoint_due()):
                 if stop:
                     run.stop(context.stop_request or "the driver asked for it")
-                return self._idle(run.step - at, index)
+                return self._make_idle_step(run.step - at, index)
             index += behind
             pusher.begin()
         part, sums = pusher.minibatch(epoch, index)
-        if index + 1 == context.task.steps_per_epoch or self._is_due():
+        if index + 1 == context.task.steps_per_epoch or self._is_checkpoint_due():
             pusher.push_window()
-        made = run.step - at
-        pusher.recent += part.metrics  # as the loop does to the epoch's
-        return Step(sums._replace(rows=self._rows(index + 1 - made, made)), part.metrics, part.profile, made)
+        count = run.step - at
+        pusher.recent += part.metrics  # lets recovery roll back the epoch's metrics
+        return Step(sums._replace(rows=self._count_rows(index + 1 - count, count)), part.metrics, part.profile, count)
 
     def _pull(self) -> tuple[bool, int]:
-        """Get the weights to go on from; whether to stop, and how many clocks the others have closed meanwhile."""
+        """Pull the weights; return whether to stop and how many clocks closed without this worker."""
         pusher, stop_request = self._pusher, self.context.stop_request is not None
         need = max(0, pusher.clock - (self._settings.lead or 0))
         answer = self.node.pull(self.context.run.params, pusher.clock, need, begins=True, stop_request=stop_request)
@@ -135,44 +132,46 @@ class ClockSteps(_ServerSteps):
         return answer.stop, behind
 
     def _observe(self, index: int) -> Step:
-        """Wait for the next clock of the workers."""
-        context, run, pusher, asked = self.context, self.context.run, self._pusher, time.perf_counter()
+        """Wait on a dedicated server until the workers complete the next clock."""
+        context, run, pusher, wait_started = self.context, self.context.run, self._pusher, time.perf_counter()
         answer, losses = self.node.client.watch(pusher.clock, pusher.clock + 1, context.stop_request is not None)
-        context.spent_s["exposed"] += time.perf_counter() - asked
-        made = 0
+        context.spent_s["exposed"] += time.perf_counter() - wait_started
+        count = 0
         if answer.stop:
             run.stop(context.stop_request or "the driver asked for it")
         else:
             pusher.clock += 1
-            made = self._window(index)
-            run.step += made
-        return Step(self.observed(losses, self._rows(index, made)), np.zeros_like(run.epoch_metrics), None, made)
+            count = self._window(index)
+            run.step += count
+        return Step(
+            self.observed(losses, self._count_rows(index, count)), np.zeros_like(run.epoch_metrics), None, count
+        )
 
     def _window(self, index: int) -> int:
-        """Updates until the next push."""
+        """Count the steps until the next push."""
         window, every = self._settings.window, self.context.every_steps
         window = min(window, self.context.task.steps_per_epoch - index)
         return window if every is None else min(window, every - self.context.run.step % every)
 
-    def _is_due(self) -> bool:
+    def _is_checkpoint_due(self) -> bool:
         every = self.context.every_steps
         return every is not None and self.context.run.step % every == 0
 
-    def _rows(self, index: int, made: int) -> int:
-        return sum(self.context.task.rows_of(index + i) for i in range(made))
+    def _count_rows(self, index: int, count: int) -> int:
+        return sum(self.context.task.rows_of(index + i) for i in range(count))
 
-    def _idle(self, made: int, index: int) -> Step:
+    def _make_idle_step(self, count: int, index: int) -> Step:
         lr = learning_rate(self.context.task, self.context.run)
-        nothing = StepSums(0.0, 0.0, self._rows(index, made), lr, 0.0)
-        return Step(nothing, np.zeros_like(self.context.run.epoch_metrics), None, made)
+        empty = StepSums(0.0, 0.0, self._count_rows(index, count), lr, 0.0)
+        return Step(empty, np.zeros_like(self.context.run.epoch_metrics), None, count)
 
 
 class AsyncServerSteps(_ServerSteps, AsyncSteps):
-    """No worker waits for another; a queue assigns minibatches to the free ones."""
+    """Fully asynchronous steps, in which a work queue assigns minibatches to idle workers."""
 
     def __init__(self, settings: ServerSettings, context: WorkerContext) -> None:
         super().__init__(context, WorkerGroup(context.comm, context.new_group, settings.group, settings.dedicated))
-        _restore_slots(settings, context, self.group)
+        _restore_optimizer_state(settings, context, self.group)
         self.node = ServerNode(settings, context, self.group)
         self._settings, self._pusher = settings, Pusher(settings, context, self.node, self.group)
 
@@ -180,10 +179,10 @@ class AsyncServerSteps(_ServerSteps, AsyncSteps):
         return self._with_rows(super().step(epoch, index))
 
     def update(self, epoch: int, index: int) -> tuple[Part, StepSums]:
-        context, pusher, asked = self.context, self._pusher, time.perf_counter()
+        context, pusher, wait_started = self.context, self._pusher, time.perf_counter()
         if pusher.made == 0 or not self._settings.local:
             self.node.pull(context.run.params, pusher.clock, 0, begins=False)
-            context.spent_s["exposed"] += time.perf_counter() - asked
+            context.spent_s["exposed"] += time.perf_counter() - wait_started
             pusher.begin()
         return pusher.minibatch(epoch, index)
 
@@ -205,7 +204,7 @@ class AsyncServerSteps(_ServerSteps, AsyncSteps):
             super().close(error)
 
 
-def _restore_slots(settings: ServerSettings, context: WorkerContext, group: WorkerGroup) -> None:
-    """Workers that update go on with their own slots, all members of a group with their leader's."""
+def _restore_optimizer_state(settings: ServerSettings, context: WorkerContext, group: WorkerGroup) -> None:
+    """Restore the local optimizer state from the group leader's, if workers run the optimizer."""
     if settings.local:
         context.restore_own({f"opt/{name}": slot for name, slot in context.run.opt_state.items()}, group.leader)

@@ -1,9 +1,8 @@
-"""A pass of several virtual workers through one net, layer by layer.
+"""One batched forward and backward pass for several virtual workers.
 
-Products over few rows are slow. So dense layers and convolutions take the rows of all of them at once, and so does what
-only compares or moves numbers. All else, which draws numbers or looks at several rows, is computed for one virtual
-worker after the other, and so are gradients of parameters. Every result has the bits that it has for a virtual worker
-alone.
+Matrix products over few rows are slow, so dense layers, convolutions and layers without rounding process the rows of
+all virtual workers at once. Stochastic layers, layers with batch statistics and parameter gradients are computed per
+virtual worker. Every result is bitwise identical to an unbatched pass.
 """
 
 from __future__ import annotations
@@ -27,18 +26,15 @@ from sparkdl.train.deterministic.tree_sum import Subtree, TreeSum
 
 __all__ = ["JointPass", "JointRows"]
 
-BY_ROWS = (Dense, Conv2D)  # with parameters
-ALIKE = ("im2row", "direct", "winograd2", "winograd4")  # algorithms of convolutions made of compiled products
-BLOCK = 128  # rows of a weight matrix whose gradients are added up while the cache holds them
+BY_ROWS = (Dense, Conv2D)  # layers with parameters whose output rows are independent
+ALIKE = ("im2row", "direct", "winograd2", "winograd4")  # batch-invariant convolution algorithms
+BLOCK = 128  # weight rows per block, sized so that partial gradients stay in cache
 
-Judge = Callable[[Array], Array]  # outputs z of a virtual worker's rows -> their gradient
+Judge = Callable[[Array], Array]  # maps a virtual worker's outputs to the loss gradient
 
 
 class JointRows(NamedTuple):
-    """What a virtual worker, by its number, has of a minibatch: samples x (N, ...) and random numbers of its own.
-
-    judge: from the outputs of these samples to the gradient of the outputs.
-    """
+    """One virtual worker's share of a minibatch: inputs x (N, ...), context and loss gradient function."""
 
     number: int
     x: Array
@@ -47,20 +43,17 @@ class JointRows(NamedTuple):
 
 
 class JointPass:
-    """Takes minibatches of some of `count` virtual workers through a `Sequential`. Each has `rows` rows, or fewer."""
+    """Runs a `Sequential` for a subset of `count` virtual workers, each with at most `rows` rows."""
 
     def __init__(self, model: Model, count: int, rows: int) -> None:
         assert isinstance(model.net, Sequential)
         self.model, self.count, self._rows = model, count, rows
         self.named = list(model.net.chain.named)
-        self._alike: dict[int, bool] = {}  # by place
+        self._batch_invariant: dict[int, bool] = {}  # by layer index
 
     @staticmethod
     def pays(model: Model, dtype: str) -> bool:
-        """Whether layers that take all rows at once have most of the work; others like their rows in the cache.
-
-        Without compiled products there are none.
-        """
+        """Return whether batching helps: compiled kernels are on and batchable layers do most of the work."""
         if not isinstance(model.net, Sequential) or not enabled(dtype):
             return False
         works = [(child.layer, child.layer.cost(child.in_shape).work) for child in model.net.children(model.in_shape)]
@@ -69,19 +62,19 @@ class JointPass:
     def run(
         self, params: Array, parts: Sequence[JointRows], held: Sequence[int], sums: Mapping[Subtree, Array]
     ) -> None:
-        """Forward and back. Writes the sums of gradients into `sums` (layout.size,), by the subtrees of `held`.
+        """Run forward and backward, writing one gradient sum (layout.size,) per subtree into `sums`.
 
-        parts: those of the virtual workers `held` that have rows.
+        `held` lists the local virtual workers, and `parts` has an entry for each one with rows in this minibatch.
         """
         layout = self.model.layout
         if not parts:
             for vec in sums.values():
                 vec[: layout.size] = 0
             return
-        _Run(self, params, parts, held, {subtree: layout.tree(vec) for subtree, vec in sums.items()}).run()
+        _PassState(self, params, parts, held, {subtree: layout.tree(vec) for subtree, vec in sums.items()}).run()
 
     def layer(self, place: int, shape: Shape, dtype: str) -> Layer:
-        """The layer at a place of the chain; convolutions as for the usual number of rows, whatever there are now."""
+        """Return the layer at index `place`, with the convolution algorithm fixed for the nominal batch size."""
         name, layer = self.named[place]
         if isinstance(layer, Conv2D):
             layer = layer.settled((self._rows, *shape), dtype)
@@ -89,22 +82,22 @@ class JointPass:
         return layer
 
     def is_alike(self, place: int, layer: Layer, p: Any, x: Array, rows: Sequence[slice]) -> bool:
-        """Whether the layer gives parts of the rows the bits that it gives them alone; tried once, with two of them."""
+        """Return whether a layer's results are bitwise independent of batching. Probed once per layer."""
         if isinstance(layer, Conv2D) and layer.algorithm not in ALIKE:
             return False
         if len(rows) == 1:
             return True
-        if place not in self._alike:
-            self._alike[place] = _tried(layer, p, x[: rows[1].stop], rows[:2])
-        return self._alike[place]
+        if place not in self._batch_invariant:
+            self._batch_invariant[place] = _probe_batch_invariance(layer, p, x[: rows[1].stop], rows[:2])
+        return self._batch_invariant[place]
 
 
-class _Apart(list[Any]):
-    """What a layer keeps of each virtual worker's rows, where it has not kept it of all together."""
+class _SeparateCaches(list[Any]):
+    """The per-virtual-worker caches of a layer that was not batched."""
 
 
-class _Run:
-    """One pass. `sums` has, by subtree, where the layers' gradients are added up."""
+class _PassState:
+    """The state of one batched pass. `sums` holds the gradient buffers of each subtree."""
 
     def __init__(
         self,
@@ -118,7 +111,7 @@ class _Run:
         self.count, self.p, self.dtype = joint.count, joint.model.layout.tree(params), params.dtype
         ends = np.cumsum([0, *(len(part.x) for part in parts)]).tolist()
         self.rows = [slice(*pair) for pair in pairwise(ends)]
-        self.sums = {index << level: tree for (level, index), tree in sums.items()}  # by the first that adds to them
+        self.sums = {index << level: tree for (level, index), tree in sums.items()}  # by first virtual worker
         self.caches: list[Any] = []  # by layer
 
     def run(self) -> None:
@@ -135,62 +128,64 @@ class _Run:
                     x, cache = run_forward(layer, p, x, self.parts[0].ctx.child(name))
                     self.caches.append(cache)
                     continue
-                found = [
+                results = [
                     run_forward(layer, p, x[at], part.ctx.child(name))
                     for part, at in zip(self.parts, self.rows, strict=True)
                 ]
-            x = np.concatenate([y for y, _ in found])
-            self.caches.append(_Apart([cache for _, cache in found]))
+            x = np.concatenate([y for y, _ in results])
+            self.caches.append(_SeparateCaches([cache for _, cache in results]))
         return x
 
     def _backward(self, dy: Array) -> None:
         named, like = self.joint.named, next(iter(self.sums.values()))
-        # The pass ends at the first layer that learns something, and nobody wants the gradient of that one's input.
+        # Backpropagation stops at the first trainable layer, whose input gradient is not needed.
         first = next((i for i, (name, _) in enumerate(named) if wanted(Gradients(like.get(name, {})))), len(named))
         for place in reversed(range(first, len(named))):
             name, layer = named[place]
             p, cache, dx = self.p.get(name, {}), self.caches.pop(), place > first
             if isinstance(layer, BY_ROWS):
-                each = cache if isinstance(cache, _Apart) else [_rows_of(cache, at) for at in self.rows]
+                each = cache if isinstance(cache, _SeparateCaches) else [_slice_cache(cache, at) for at in self.rows]
                 if isinstance(layer, Dense):
-                    self._add_outer(name, each, dy)
+                    self._sum_dense_gradients(name, each, dy)
                 else:
-                    self._one_by_one(name, layer, p, each, dy, False)
+                    self._backward_separately(name, layer, p, each, dy, False)
                 if dx:
                     with alike_rows():
                         dy = self._input_gradient(name, layer, p, cache, dy)
-            elif isinstance(cache, _Apart):
-                dy = self._one_by_one(name, layer, p, cache, dy, dx)
+            elif isinstance(cache, _SeparateCaches):
+                dy = self._backward_separately(name, layer, p, cache, dy, dx)
             else:
                 dy = self._input_gradient(name, layer, p, cache, dy)
 
     def _input_gradient(self, name: str, layer: Layer, p: Any, cache: Any, dy: Array) -> Array:
-        """That of a layer without other gradients, or whose others have been added up."""
-        none, ctx = _unwanted(p), self.parts[0].ctx.child(name)
-        if not isinstance(cache, _Apart):
+        """Compute a layer's input gradient without its parameter gradients."""
+        none, ctx = _make_readonly_gradients(p), self.parts[0].ctx.child(name)
+        if not isinstance(cache, _SeparateCaches):
             return run_backward(layer, p, cache, dy, none, ctx)
         parts = zip(cache, self.rows, strict=True)
         return np.concatenate([run_backward(layer, p, own, dy[at], none, ctx) for own, at in parts])
 
-    def _one_by_one(self, name: str, layer: Layer, p: Any, caches: Sequence[Any], dy: Array, dx: bool) -> Array:
-        """The layer's gradients, added up, and that of its input where it is wanted."""
-        found: list[Array] = []
+    def _backward_separately(
+        self, name: str, layer: Layer, p: Any, caches: Sequence[Any], dy: Array, dx: bool
+    ) -> Array:
+        """Backpropagate through a layer once per virtual worker and sum the parameter gradients."""
+        results: list[Array] = []
 
         def back(i: int, g: Any) -> None:
             part, places = self.parts[i], Gradients(g)
             ctx = replace(part.ctx.child(name), dx=dx)
-            found.append(run_backward(layer, p, caches[i], dy[self.rows[i]], places, ctx))
+            results.append(run_backward(layer, p, caches[i], dy[self.rows[i]], places, ctx))
             zero_untouched(places)
 
         if p:
-            self._add_up({first: tree[name] for first, tree in self.sums.items()}, back)
+            self._tree_reduce({first: tree[name] for first, tree in self.sums.items()}, back)
         else:
             for i in range(len(self.parts)):
                 back(i, {})
-        return np.concatenate(found) if dx else dy
+        return np.concatenate(results) if dx else dy
 
-    def _add_outer(self, name: str, inputs: Sequence[Array], dy: Array) -> None:
-        """The gradients of a dense layer, a block of its weights after the other."""
+    def _sum_dense_gradients(self, name: str, inputs: Sequence[Array], dy: Array) -> None:
+        """Sum a dense layer's parameter gradients, one block of weight rows at a time."""
         own = {first: tree[name] for first, tree in self.sums.items()}
         like = next(iter(own.values()))
         if "b" in like:
@@ -198,7 +193,7 @@ class _Run:
             def sum_rows(i: int, g: Any) -> None:
                 _sum_into(g["b"], dy[self.rows[i]])
 
-            self._add_up({first: {"b": each["b"]} for first, each in own.items()}, sum_rows)
+            self._tree_reduce({first: {"b": each["b"]} for first, each in own.items()}, sum_rows)
         if not like["W"].flags.writeable:
             return
         for at in range(0, len(like["W"]), BLOCK):
@@ -207,15 +202,15 @@ class _Run:
             def multiply(i: int, g: Any, block: slice = block) -> None:
                 add_product(Fresh(g["W"]), _flat(inputs[i])[:, block].T, _flat(dy[self.rows[i]]))
 
-            self._add_up({first: {"W": each["W"][block]} for first, each in own.items()}, multiply)
+            self._tree_reduce({first: {"W": each["W"][block]} for first, each in own.items()}, multiply)
 
-    def _add_up(self, own: Mapping[int, Any], make: Callable[[int, Any], None]) -> None:
-        """Adds up the gradients that make(i, g) writes into g for part i, into `own` by their first virtual worker."""
+    def _tree_reduce(self, own: Mapping[int, Any], make: Callable[[int, Any], None]) -> None:
+        """Sum in tree order the gradients that `make(i, g)` writes into g for virtual worker i."""
         tree, at = TreeSum(self.count), {part.number: i for i, part in enumerate(self.parts)}
         like = next(iter(own.values()))
         for number in self.held:
-            g = own[number] if number in own else _another(like)
-            arrays = tuple(_arrays(g))
+            g = own[number] if number in own else _allocate_like(like)
+            arrays = tuple(_iter_writable(g))
             if number in at:
                 make(at[number], g)
             else:
@@ -224,13 +219,13 @@ class _Run:
             tree.add((0, number), arrays)
 
 
-def _rows_of(cache: Any, at: slice) -> Any:
-    """Of what a dense layer or a convolution keeps, that of some rows."""
+def _slice_cache(cache: Any, at: slice) -> Any:
+    """Select rows from the forward cache of a dense layer or a convolution."""
     return cache[at] if isinstance(cache, np.ndarray) else (cache[0][at], *cache[1:])
 
 
-def _tried(layer: Layer, p: Any, x: Array, rows: Sequence[slice]) -> bool:
-    rng, ctx, none = np.random.default_rng(0), Ctx(train=True), _unwanted(p)
+def _probe_batch_invariance(layer: Layer, p: Any, x: Array, rows: Sequence[slice]) -> bool:
+    rng, ctx, none = np.random.default_rng(0), Ctx(train=True), _make_readonly_gradients(p)
     x = np.asarray(rng.standard_normal(x.shape), x.dtype)
     y, cache = layer.forward(p, x, ctx)
     dy = np.asarray(rng.standard_normal(y.shape), x.dtype)
@@ -242,18 +237,18 @@ def _tried(layer: Layer, p: Any, x: Array, rows: Sequence[slice]) -> bool:
     return True
 
 
-def _unwanted(p: Mapping[str, Array]) -> Gradients:
-    """The gradients of a layer of which nobody asks for any."""
+def _make_readonly_gradients(p: Mapping[str, Array]) -> Gradients:
+    """Build read-only gradient buffers, which tell a layer to skip its parameter gradients."""
     places = {name: array.view() for name, array in p.items()}
     for array in places.values():
         array.flags.writeable = False
     return Gradients(places)
 
 
-def _another(tree: Mapping[str, Any]) -> dict[str, Any]:
-    """New arrays in place of those that can be written to."""
+def _allocate_like(tree: Mapping[str, Any]) -> dict[str, Any]:
+    """Allocate a new tree of gradient buffers, sharing the read-only buffers of frozen parameters."""
     return {
-        name: _another(value)
+        name: _allocate_like(value)
         if isinstance(value, Mapping)
         else np.empty_like(value)
         if value.flags.writeable
@@ -262,17 +257,17 @@ def _another(tree: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _arrays(tree: Mapping[str, Any]) -> Iterable[Array]:
-    """Those that can be written to."""
+def _iter_writable(tree: Mapping[str, Any]) -> Iterable[Array]:
+    """Yield the writable arrays of a gradient tree."""
     for value in tree.values():
         if isinstance(value, Mapping):
-            yield from _arrays(value)
+            yield from _iter_writable(value)
         elif value.flags.writeable:
             yield value
 
 
 def _flat(x: Array) -> Array:
-    """(N, ..., D) -> (R, D)."""
+    """Reshape (N, ..., D) to (R, D)."""
     return x.reshape(-1, x.shape[-1])
 
 

@@ -1,7 +1,7 @@
-"""Sums that have the same bits whoever adds which terms, and in whatever order: always along the same binary tree.
+"""Deterministic summation along a fixed binary tree.
 
-Floating-point addition commutes, but (a + b) + c is not a + (b + c). So two sums are added only where they are those of
-neighbouring subtrees; until then both are kept.
+Floating-point addition is not associative. Two partial sums are therefore added only if they belong to sibling
+subtrees, which makes the result independent of arrival order and of which rank adds which terms.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ Arrays = tuple[Array, ...]
 
 
 class TreeSum:
-    """What is known of a sum of `count` terms: `found` has the sums of whole subtrees. A term is a tuple of arrays.
+    """A partial sum of `count` terms, stored as the sums of complete subtrees. Each term is a tuple of arrays.
 
-    Of n consecutive terms at most 2 log2(n) + 1 sums remain.
+    Adding n consecutive terms leaves at most 2 log2(n) + 1 subtree sums.
     """
 
     def __init__(self, count: int, found: Mapping[Subtree, Arrays] | None = None) -> None:
@@ -31,19 +31,19 @@ class TreeSum:
             self.add(subtree, term)
 
     def add(self, subtree: Subtree, term: Arrays) -> None:
-        """Add the sum of a subtree; that of term i alone is (0, i). The arrays may be changed."""
+        """Add the sum of a subtree, where (0, i) is the single term i. The arrays may be overwritten."""
         level, index = subtree
         while 1 << level < self.count:
-            beside = level, index ^ 1
-            if beside in self.found:
-                term = _sum(self.found.pop(beside), term)
-            elif beside[1] << level < self.count:  # else there are no terms beside these
+            sibling = level, index ^ 1
+            if sibling in self.found:
+                term = _sum(self.found.pop(sibling), term)
+            elif sibling[1] << level < self.count:  # the sibling exists but has not arrived
                 break
             level, index = level + 1, index >> 1
         self.found[level, index] = term
 
     def merge(self, other: TreeSum) -> None:
-        """Add what another has found, in place."""
+        """Add all subtree sums of `other`, in place."""
         for subtree, term in other.found.items():
             self.add(subtree, term)
 
@@ -55,10 +55,10 @@ class TreeSum:
 
 
 def roots(count: int, held: Iterable[int]) -> list[Subtree]:
-    """The subtrees whose sums remain where these terms are added up, in order."""
+    """List, in sorted order, the maximal subtrees that the terms in `held` cover."""
     return sorted(TreeSum(count, {(0, i): () for i in held}).found)
 
 
 def _sum(a: Arrays, b: Arrays) -> Arrays:
-    with np.errstate(all="ignore"):  # what is not finite is judged where the sum is used
+    with np.errstate(all="ignore"):  # the update checks for non-finite values
         return tuple(np.add(x, y, out=x) for x, y in zip(a, b, strict=True))

@@ -1,4 +1,4 @@
-"""Workers that a fit has in name: the rows of one never depend on how many real ones there are."""
+"""Virtual workers: fixed partitions of the data that do not depend on the number of physical workers."""
 
 from __future__ import annotations
 
@@ -23,40 +23,41 @@ from sparkdl.train.step.vector import StepVector
 __all__ = ["VirtualWorkers", "who_computes"]
 
 NONE = np.zeros(0)
-_made: WeakKeyDictionary[ShardWorker, VirtualWorkers] = WeakKeyDictionary()
+_cache: WeakKeyDictionary[ShardWorker, VirtualWorkers] = WeakKeyDictionary()
 
 
 def who_computes(worker: ShardWorker) -> ShardWorker | VirtualWorkers:
-    """The virtual workers over a worker's shard, where the task has any; else the worker itself."""
+    """Return the `VirtualWorkers` of a shard if the fit uses them, and otherwise `worker` itself."""
     if worker.task.training.virtual_workers is None:
         return worker
-    if worker not in _made:
-        _made[worker] = VirtualWorkers(worker)
-    return _made[worker]
+    if worker not in _cache:
+        _cache[worker] = VirtualWorkers(worker)
+    return _cache[worker]
 
 
-def _layers(layer: Layer, in_shape: Shape) -> Iterator[Layer]:
-    """A layer, and those that it is made of."""
+def _iter_layers(layer: Layer, in_shape: Shape) -> Iterator[Layer]:
+    """Yield a layer and all of its descendants."""
     yield layer
     if isinstance(layer, Container):
         for child in layer.children(in_shape):
-            yield from _layers(child.layer, child.in_shape)
+            yield from _iter_layers(child.layer, child.in_shape)
 
 
 class VirtualWorkers:
-    """The virtual workers whose rows lie in one shard. What one adds up does not depend on which others are there.
+    """Computes gradients for the virtual workers whose rows are in one shard.
 
-    So each has its own rows of every minibatch, random numbers and BatchNorm statistics, and computes on one core: a
-    product has the same bits only as long as it is computed in the same way. Neighbours make their passes together
-    where the net has layers that gain by that (`JointPass`).
+    Each virtual worker has separate rows, random numbers and batch normalization statistics. It runs on one core,
+    because threading changes the rounding of matrix products. Passes are batched where that is faster.
     """
 
     def __init__(self, shard: ShardWorker) -> None:
         task, reader = shard.task, shard.reader
-        if any(getattr(layer, "algorithm", "") == "tuned" for layer in _layers(task.model.net, task.model.in_shape)):
+        if any(
+            getattr(layer, "algorithm", "") == "tuned" for layer in _iter_layers(task.model.net, task.model.in_shape)
+        ):
             raise ConfigError(
-                'a convolution with algorithm = "tuned" takes what was fastest on its machine, which changes the last '
-                'digits from run to run. With training.virtual_workers leave it out, or take "auto".'
+                'virtual_workers cannot be combined with a convolution that has algorithm = "tuned", because '
+                'timing-based selection is not deterministic. Use algorithm="auto".'
             )
         self.count, self._task, self._threads = task.training.virtual_workers or 1, task, shard.threads
         placement = Placement.of(len(task.info.train_counts), ranges=self.count)
@@ -71,61 +72,61 @@ class VirtualWorkers:
             self._joint = JointPass(task.model, self.count, -(-task.training.batch_size // self.count))
 
     def sums(self, params: Array, epoch: int, step: int) -> Part:
-        """As `ShardWorker.gradient`, with the sums as terms of a `TreeSum`."""
+        """Compute one step's gradient sums as the terms of a `TreeSum`."""
         if self._joint is None:
             return self._sum(lambda worker: worker.gradient(params, epoch, step))
         groups = [group.tolist() for group in np.array_split(range(len(self._workers)), self._threads.count)]
         each = [[self._workers[i] for i in group] for group in groups if group]
-        found = self._threads.each(lambda group: self._together(group, params, epoch, step), each)
-        total = functools.reduce(Part.plus, found)
+        results = self._threads.each(lambda group: self._run_batched(group, params, epoch, step), each)
+        total = functools.reduce(Part.plus, results)
         return total._replace(data_s=total.data_s / len(each), work_s=total.work_s / len(each))
 
     def evaluate(self, params: Array) -> Part:
-        """As `ShardWorker.evaluate`, with the sums as terms of a `TreeSum`."""
+        """Compute the validation metric sums as the terms of a `TreeSum`."""
         return self._sum(lambda worker: worker.evaluate(params))
 
-    def _sum(self, made_by: Callable[[ShardWorker], Part]) -> Part:
+    def _sum(self, compute: Callable[[ShardWorker], Part]) -> Part:
         at_once = self._threads.count
         total = Part(NONE, NONE, virtual=TreeSum(self.count))
-        for worker, part in zip(self._workers, self._threads.each(made_by, self._workers), strict=True):
+        for worker, part in zip(self._workers, self._threads.each(compute, self._workers), strict=True):
             term = TreeSum(self.count, {(0, worker.share.number): (part.vec, part.metrics)})
             total = total.plus(part._replace(vec=NONE, metrics=NONE, virtual=term))
         return total._replace(data_s=total.data_s / at_once, work_s=total.work_s / at_once)
 
-    def _together(self, workers: Sequence[ShardWorker], params: Array, epoch: int, step: int) -> Part:
-        """What some neighbours add up, in one pass."""
+    def _run_batched(self, workers: Sequence[ShardWorker], params: Array, epoch: int, step: int) -> Part:
+        """Compute the gradient sums of consecutive virtual workers in one batched pass."""
         assert self._joint is not None
         begun, layout, profile = time.perf_counter(), self._task.model.layout, workers[0].profile()
         held = [worker.share.number for worker in workers]
         length = StepVector.length(layout)
         vecs = {subtree: np.empty(length, params.dtype) for subtree in roots(self.count, held)}
-        figures = {i: (np.zeros(length - layout.size, params.dtype), self._task.metrics.zeros()) for i in held}
+        totals = {i: (np.zeros(length - layout.size, params.dtype), self._task.metrics.zeros()) for i in held}
         rows = list[JointRows]()
         for worker in workers:
             for index in worker.rows.of(epoch, step):
                 if len(index):
-                    x, judge = self._judged(worker, index, epoch, figures[worker.share.number])
-                    rows.append(JointRows(worker.share.number, x, worker.context(epoch, step, profile), judge))
+                    x, loss_gradient = self._load_batch(worker, index, epoch, totals[worker.share.number])
+                    rows.append(JointRows(worker.share.number, x, worker.context(epoch, step, profile), loss_gradient))
         data_s = time.perf_counter() - begun
-        with np.errstate(all="ignore"):  # what is not finite is judged once, after the reduction
+        with np.errstate(all="ignore"):  # non-finite values are checked once, after the reduction
             self._joint.run(params, rows, held, vecs)
-        told = TreeSum(self.count, {(0, number): found for number, found in figures.items()})
+        metric_sums = TreeSum(self.count, {(0, number): values for number, values in totals.items()})
         terms = TreeSum(self.count)
-        for subtree, (tail, metrics) in told.found.items():
+        for subtree, (tail, metrics) in metric_sums.found.items():
             vecs[subtree][layout.size :] = tail
             terms.found[subtree] = vecs[subtree], metrics
         return Part(NONE, NONE, data_s, profile, time.perf_counter() - begun, virtual=terms)
 
-    def _judged(
-        self, worker: ShardWorker, index: Array, epoch: int, figures: Arrays
+    def _load_batch(
+        self, worker: ShardWorker, index: Array, epoch: int, totals: Arrays
     ) -> tuple[Array, Callable[[Array], Array]]:
-        """A worker's samples, and what judges their outputs: it fills in the figures and the metric sums."""
+        """Load a minibatch and build its loss gradient function, which also records the metrics."""
         x, y, w, objective = worker.batch(index, epoch)
 
-        def judge(z: Array) -> Array:
+        def loss_gradient(z: Array) -> Array:
             loss, weight, dz = (objective or self._task.model.loss)(z, y, w)
-            self._task.metrics.update(figures[1], z, y, w, known=(loss, weight))
-            figures[0][:3] = loss, weight, len(x)
+            self._task.metrics.update(totals[1], z, y, w, known=(loss, weight))
+            totals[0][:3] = loss, weight, len(x)
             return dz
 
-        return x, judge
+        return x, loss_gradient

@@ -1,7 +1,7 @@
-"""Which rows of large tables a fit has changed, and states that have these rows alone.
+"""Tracking of modified embedding rows, for incremental checkpoints and state transfers.
 
-The state of a run is sent and stored every few updates, which change few rows of its tables. Whoever has the state
-before needs no others.
+Few rows change between two snapshots of the training state, so a receiver that has the previous snapshot needs only
+those rows.
 """
 
 from __future__ import annotations
@@ -19,19 +19,22 @@ from sparkdl.train.sparse.embedding_tables import LargeTables
 
 __all__ = ["CUT", "ROWS", "RowMarks", "TableRows"]
 
-ROWS = "rows"  # the name of their numbers among the arrays of a state
-FEW = 0.5  # of all rows: as many as may have changed for a state to have these alone
-CUT = "[rows]"  # how the name of an array ends that has of large tables these rows alone
+ROWS = "rows"  # key of the row indices in an incremental state
+MAX_DIRTY_FRACTION = 0.5  # above this fraction of modified rows, a full state is sent
+CUT = "[rows]"  # key suffix of arrays that contain only the modified rows
 
 
 @dataclass(frozen=True, eq=False)
 class TableRows:
-    """Some rows of a model's large tables, and all its other parameters.
+    """A selection of embedding rows plus all dense parameters.
 
-    A `WorkingSet` has the same and computes with it. This needs no model: whoever reads a checkpoint has none yet.
+    Unlike `WorkingSet`, this class needs no model, so the checkpoint reader can use it.
 
-    shapes: of all parameters, in the order of the flat vector. firsts: the number of row 0 of each that is a large
-    table. rows: their numbers, ascending. lengths: of the vectors over parameters that a state may have.
+    Attributes:
+        shapes: Shape of each parameter, in the order of the flat vector.
+        firsts: Global index of the first row of each sparse embedding table.
+        rows: Sorted global indices of the selected rows.
+        lengths: The lengths that identify an array as a per-parameter vector.
     """
 
     shapes: Mapping[str, Sequence[int]]
@@ -40,48 +43,53 @@ class TableRows:
     lengths: tuple[int, ...] = ()
 
     def take(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
-        """The arrays of a state, with these rows alone wherever the last axis is that of the parameters."""
-        found = {}
+        """Restrict every per-parameter array of a training state to the selected rows."""
+        result = {}
         for name, a in arrays.items():
             if a.shape[-1:] and a.shape[-1] in self.lengths and not name.endswith(CUT):
-                vectors = [self._taken(a[at]) for at in np.ndindex(a.shape[:-1])]
-                found[name + CUT] = np.stack(vectors).reshape(*a.shape[:-1], -1)
+                vectors = [self._gather(a[at]) for at in np.ndindex(a.shape[:-1])]
+                result[name + CUT] = np.stack(vectors).reshape(*a.shape[:-1], -1)
             else:
-                found[name] = a
-        return found
+                result[name] = a
+        return result
 
     def put(self, own: Mapping[str, Array], whole: Mapping[str, Array]) -> dict[str, Array]:
-        """What `take` gave -> whole arrays, given those of an earlier state, into which the rows are written.
+        """Write the result of `take` into the full arrays of an earlier state, in place, and return them.
 
-        Errors: KeyError, and ValueError where the two do not fit.
+        Raises:
+            KeyError: If the earlier state lacks an array.
+            ValueError: If shapes or dtypes do not match.
         """
-        found = {name: a for name, a in own.items() if name != ROWS and not name.endswith(CUT)}
+        result = {name: a for name, a in own.items() if name != ROWS and not name.endswith(CUT)}
         for name, a in own.items():
             if name.endswith(CUT):
-                there = found[name.removesuffix(CUT)] = whole[name.removesuffix(CUT)]
-                if (a.dtype, a.shape[:-1]) != (there.dtype, there.shape[:-1]):
-                    raise InvalidValueError(f"{name}, {a.dtype} {a.shape}, is no part of {there.dtype} {there.shape}")
+                full = result[name.removesuffix(CUT)] = whole[name.removesuffix(CUT)]
+                if (a.dtype, a.shape[:-1]) != (full.dtype, full.shape[:-1]):
+                    raise InvalidValueError(
+                        f"Incremental array {name} must match the full state ({full.dtype} {full.shape}); "
+                        f"got {a.dtype} {a.shape}."
+                    )
                 for at in np.ndindex(a.shape[:-1]):
-                    self._put(a[at], there[at])
-        return found
+                    self._scatter(a[at], full[at])
+        return result
 
-    def _taken(self, whole: Array) -> Array:
-        return np.concatenate([values[at].reshape(-1) for values, at in self._places(whole)])
+    def _gather(self, whole: Array) -> Array:
+        return np.concatenate([values[at].reshape(-1) for values, at in self._iter_views(whole)])
 
-    def _put(self, own: Array, whole: Array) -> None:
-        places = list(self._places(whole))
+    def _scatter(self, own: Array, whole: Array) -> None:
+        places = list(self._iter_views(whole))
         ends = np.cumsum([len(at) * values.shape[1] for values, at in places])
         if len(own) != ends[-1]:
             raise InvalidValueError(
-                f"{len(self.rows):,} rows, and all but tables, are {ends[-1]:,} numbers, not {len(own):,}"
+                f"An incremental state with {len(self.rows):,} rows must have {ends[-1]:,} values; got {len(own):,}."
             )
         for (values, at), part in zip(places, np.split(own, ends[:-1]), strict=True):
             values[at] = part.reshape(len(at), values.shape[1])
 
-    def _places(self, whole: Array) -> Iterator[tuple[Array, Array]]:
-        """Each parameter as rows (n, width) of a whole vector, and which of them are here; others are one row.
+    def _iter_views(self, whole: Array) -> Iterator[tuple[Array, Array]]:
+        """Yield each parameter as an (n, width) view with its selected rows; a dense parameter is one row.
 
-        Slots of an optimizer lack buffers, which come last.
+        Optimizer state vectors end before the buffers, which come last in the layout.
         """
         start = 0
         for name, shape in self.shapes.items():
@@ -97,36 +105,35 @@ class TableRows:
 
 
 class RowMarks:
-    """Marks the rows of large tables that have changed since a run's state was last taken.
+    """Dirty flags for the embedding rows modified since the last snapshot of the training state.
 
-    Whatever changes the run says which rows it was (`add`). Whoever takes the state says so (`clear`); until that is
-    done for the first time, any row may have changed.
+    Every row counts as modified until `clear` is first called.
     """
 
     def __init__(self, layout: Layout, tables: LargeTables) -> None:
         firsts = {name: int(n) for table, n in zip(tables.tables, tables.bounds, strict=False) for name in table.names}
         lengths = layout.size, layout.num_trainable
-        self._none = TableRows(layout.shapes(), firsts, np.empty(0, np.int64), lengths)
+        self._empty = TableRows(layout.shapes(), firsts, np.empty(0, np.int64), lengths)
         self._marks = np.zeros(tables.bounds[-1], np.bool_)
         self._known = False
 
     def add(self, rows: Array | None) -> None:
-        """Mark rows, by the numbers that `LargeTables` gives them. None: any may have changed."""
+        """Mark rows as modified by global index. None marks every row."""
         if rows is None:
             self._known = False
         else:
             self._marks[rows] = True
 
     def clear(self) -> None:
-        """Begin anew, since the state has been taken."""
+        """Reset the dirty flags after a snapshot."""
         self._marks.fill(False)
         self._known = True
 
     def changed(self) -> TableRows | None:
-        """The rows that have changed; None where any may have, or so many that a whole state costs little more."""
-        known = self._known and np.count_nonzero(self._marks) <= FEW * len(self._marks)
+        """Return the modified rows, or None if they are unknown or too many for an incremental state."""
+        known = self._known and np.count_nonzero(self._marks) <= MAX_DIRTY_FRACTION * len(self._marks)
         return self.of(np.flatnonzero(self._marks)) if known else None
 
     def of(self, rows: Array) -> TableRows:
-        """These rows."""
-        return replace(self._none, rows=rows)
+        """Build the `TableRows` selection for the given global row indices."""
+        return replace(self._empty, rows=rows)

@@ -1,9 +1,8 @@
-"""What one update computes with: of large tables the rows that it looks up, and all other parameters.
+"""The working set of a sparse step: the embedding rows that it looks up, plus all dense parameters.
 
-These make a model of their own, which is trained like any other. So an update costs what its rows cost, however large
-the tables are: the pass, the sums over the workers, and the optimizer. Rows that no sample names stay as they are. For
-plain gradient descent and AdaGrad that is what a whole update would do. Momentum and decay, which would go on to move
-such rows, wait until they are looked up again.
+The working set forms a small model that is trained like any other, so the cost of a step does not depend on the table
+sizes. Unused rows do not change. For plain SGD and AdaGrad this equals a dense update; momentum and weight decay are
+applied lazily, only when a row is looked up.
 """
 
 from __future__ import annotations
@@ -32,9 +31,12 @@ __all__ = ["WorkingSet"]
 
 @dataclass(frozen=True, eq=False)
 class WorkingSet:
-    """Some rows of a model's large tables, and all its other parameters.
+    """A sub-model made of selected embedding rows and all dense parameters.
 
-    rows: their numbers as `LargeTables` has them, ascending.
+    Args:
+        whole: The full model.
+        tables: The model's sparsely updated embedding tables.
+        rows: Sorted global indices of the selected rows.
     """
 
     whole: Model
@@ -43,45 +45,45 @@ class WorkingSet:
 
     @classmethod
     def of(cls, whole: Model, tables: LargeTables, samples: Iterable[Array]) -> WorkingSet:
-        """With the rows that the samples name."""
+        """Build the working set of the embedding rows that `samples` look up."""
         return cls(whole, tables, tables.rows(samples))
 
     def joined(self, rows: Sequence[Array]) -> WorkingSet:
-        """With these rows, too, of which some may be the same."""
+        """Return the union of this working set and further arrays of row indices."""
         return WorkingSet(self.whole, self.tables, reduce(np.union1d, rows, self.rows))
 
     @cached_property
     def model(self) -> Model:
-        """The model with these rows alone; it takes what `samples` gives."""
+        """The model restricted to the selected rows. Its inputs must be reindexed with `samples`."""
         return self.whole.with_rows({name: len(rows) for name, rows in self._rows_of.items()})
 
     @property
     def layout(self) -> Layout:
-        """Of `model`."""
+        """Parameter layout of the restricted model."""
         return self.model.layout
 
     def samples(self, x: Array) -> Array:
-        """x (N, ...), which name rows of the whole tables -> the same for these rows."""
+        """Convert the embedding indices in x (N, ...) from the full tables to the working set."""
         tables = self.tables
         flat = x.reshape(len(x), math.prod(x.shape[1:])).copy()
         flat[:, tables.entries] = np.searchsorted(self.rows, tables.looked_up(x)) - self._starts[tables.owners]
         return flat.reshape(x.shape)
 
     def take(self, whole: Array) -> Array:
-        """The whole model's parameters, or a slot of its optimizer -> those of `model`."""
+        """Gather the working set's entries from a full parameter or optimizer state vector."""
         trained = whole.size == self.whole.layout.num_trainable
         own = np.empty(self.layout.num_trainable if trained else self.layout.size, whole.dtype)
-        for here, there, rows in self._views(own, whole):
+        for local, full, rows in self._views(own, whole):
             if rows is None:
-                here[...] = there
+                local[...] = full
             else:
-                np.take(there, rows, axis=0, out=here, mode="clip")  # which needs no second copy
+                np.take(full, rows, axis=0, out=local, mode="clip")  # "clip" avoids a buffered copy
         return own
 
     def put(self, own: Array, whole: Array) -> None:
-        """Write what `take` gave into the whole vector, in place."""
-        for here, there, rows in self._views(own, whole):
-            there[... if rows is None else rows] = here
+        """Scatter a working-set vector back into the full vector, in place."""
+        for local, full, rows in self._views(own, whole):
+            full[... if rows is None else rows] = local
 
     def update(
         self,
@@ -91,10 +93,17 @@ class WorkingSet:
         taken: Array | None = None,
         length: Callable[[Array], float] = norm,
     ) -> StepSums:
-        """As `apply_update`, from sums over the parameters of `model`. All others stay as they are.
+        """Apply an optimizer step to the working set in place, leaving all other rows unchanged.
 
-        taken: what `take` gives for the parameters, where that is at hand; it is used up. length: of the whole
-        gradient, given the one of `model`.
+        Args:
+            task: The specification of the fit.
+            run: The training state to update.
+            sums: Reduced gradient sums in the working set's layout.
+            taken: The result of `take(run.params)`, if already available. Overwritten.
+            length: Computes the global gradient norm from the working set's gradient.
+
+        Returns:
+            The loss, learning rate and gradient norm of the step.
         """
         params, slots = run.params, run.opt_state
         own = OwnSlice(slice(0, self.layout.num_trainable), self.layout.trainable_segments, length)
@@ -109,38 +118,38 @@ class WorkingSet:
             run.params, run.opt_state = params, slots
 
     def common(self, vec: Array) -> Array:
-        """Of a vector over `layout`, all that is no row of a table, with what stands behind: a copy."""
-        return np.concatenate([*(vec[place] for place in self._common), vec[self.layout.size :]])
+        """Copy the dense entries of a working-set vector, including any values after the parameters."""
+        return np.concatenate([*(vec[place] for place in self._dense_slices), vec[self.layout.size :]])
 
     def set_common(self, vec: Array, values: Array) -> None:
-        """Set what `common` gives, in place."""
+        """Overwrite the dense entries of a working-set vector, in place."""
         at = 0
-        for place in (*self._common, slice(self.layout.size, len(vec))):
+        for place in (*self._dense_slices, slice(self.layout.size, len(vec))):
             count = place.stop - place.start
             vec[place] = values[at : at + count]
             at += count
 
     def entries(self, vec: Array, at: Array) -> Array:
-        """Of a vector over `layout`, some rows one after the other; `at` are their places in `rows`, ascending."""
+        """Concatenate the embedding rows of `vec` at the sorted positions `at` within `rows`."""
         return np.concatenate([table[places].reshape(-1) for table, places in self._tables(vec, at)])
 
     def count(self, at: Array) -> int:
-        """How many `entries` there are."""
+        """Count the scalar values in the embedding rows at positions `at`."""
         widths = [sum(math.prod(self._segments[name].shape[1:]) for name in t.names) for t in self.tables.tables]
         return int(np.diff(np.searchsorted(at, self._starts)) @ widths)
 
     def add_entries(self, vec: Array, at: Array, values: Array) -> None:
-        """Add to what `entries` gives, in place."""
+        """Add flat `values` to the embedding rows of `vec` at positions `at`, in place."""
         for table, places, part in self._parts(vec, at, values):
             table[places] += part
 
     def set_entries(self, vec: Array, at: Array, values: Array) -> None:
-        """Set what `entries` gives, in place."""
+        """Overwrite the embedding rows of `vec` at positions `at` with flat `values`, in place."""
         for table, places, part in self._parts(vec, at, values):
             table[places] = part
 
     def _parts(self, vec: Array, at: Array, values: Array) -> Iterator[tuple[Array, Array, Array]]:
-        """What `_tables` yields, each with its rows among the values."""
+        """Yield each embedding table's view, its selected row positions and its share of `values`."""
         start = 0
         for table, places in self._tables(vec, at):
             count = len(places) * math.prod(table.shape[1:])
@@ -148,32 +157,32 @@ class WorkingSet:
             start += count
 
     def sum(self, a: Part, b: Part) -> Part:
-        """The sum of two parts, each over rows of its own, as one over these rows, which are all of theirs."""
-        return self._spread(a).plus(self._spread(b))
+        """Add two sparse partial results whose rows are subsets of this working set."""
+        return self._expand(a).plus(self._expand(b))
 
-    def _spread(self, part: Part) -> Part:
-        """The same sums, with zeros for the rows that the part does not have."""
+    def _expand(self, part: Part) -> Part:
+        """Expand a sparse partial result to this working set, with zeros for the missing rows."""
         assert part.rows is not None
         if len(part.rows) == len(self.rows):
             return part
         own = WorkingSet(self.whole, self.tables, part.rows)
         values = np.zeros(StepVector.length(self.layout), part.vec.dtype)
-        for mine, its in zip(self.layout.segments, own.layout.segments, strict=True):
-            place = _view(values, mine)
-            if mine.name in self._rows_of:
-                place[np.searchsorted(self._rows_of[mine.name], own._rows_of[mine.name])] = _view(part.vec, its)
+        for target, source in zip(self.layout.segments, own.layout.segments, strict=True):
+            place = _view(values, target)
+            if target.name in self._rows_of:
+                place[np.searchsorted(self._rows_of[target.name], own._rows_of[target.name])] = _view(part.vec, source)
             else:
-                place[...] = _view(part.vec, its)
+                place[...] = _view(part.vec, source)
         values[self.layout.size :] = part.vec[own.layout.size :]
         return part._replace(vec=values, rows=self.rows)
 
     @cached_property
     def _starts(self) -> Array:
-        """Where the rows of each table begin, and the end of all."""
+        """Position in `rows` at which each embedding table starts, followed by the total."""
         return np.searchsorted(self.rows, self.tables.bounds)
 
     def _tables(self, vec: Array, at: Array) -> Iterator[tuple[Array, Array]]:
-        """Each parameter with rows of a large table, as a view of vec, and the places there of the rows `at`."""
+        """Yield each embedding parameter as a view of `vec`, with the table-local positions of `at`."""
         ends = np.searchsorted(at, self._starts)
         for table, start, (a, b) in zip(self.tables.tables, self._starts, pairwise(ends), strict=False):
             for name in table.names:
@@ -181,42 +190,42 @@ class WorkingSet:
 
     @cached_property
     def _segments(self) -> dict[str, Segment]:
-        """The places of all parameters by name."""
+        """Segments of the working set's layout by parameter name."""
         return {segment.name: segment for segment in self.layout.segments}
 
     @cached_property
-    def _common(self) -> list[slice]:
-        """The places of what is no row of a table."""
-        return [slice(here.start, here.stop) for here, _, rows in self._runs if rows is None]
+    def _dense_slices(self) -> list[slice]:
+        """Slices of the flat vector that hold dense parameters."""
+        return [slice(local.start, local.stop) for local, _, rows in self._copy_plan if rows is None]
 
     @cached_property
     def _rows_of(self) -> dict[str, Array]:
-        """The rows of each parameter by their numbers there."""
+        """Table-local indices of the selected rows, by parameter name."""
         pieces = [self.rows[a:b] for a, b in pairwise(self._starts)]
-        found = zip(self.tables.tables, pieces, self.tables.bounds, strict=False)
-        return {name: piece - first for table, piece, first in found for name in table.names}
+        per_table = zip(self.tables.tables, pieces, self.tables.bounds, strict=False)
+        return {name: piece - first for table, piece, first in per_table for name in table.names}
 
     @cached_property
-    def _runs(self) -> list[tuple[Segment, Segment, Array | None]]:
-        """Parameters here and in the whole model, and which rows are here; None: all, and neighbours count as one."""
+    def _copy_plan(self) -> list[tuple[Segment, Segment, Array | None]]:
+        """Triples (working-set segment, full-model segment, rows); adjacent dense segments are merged."""
         runs: list[tuple[Segment, Segment, Array | None]] = []
-        for here, there in zip(self.layout.segments, self.whole.layout.segments, strict=True):
-            rows = self._rows_of.get(here.name)
-            if rows is None and runs and runs[-1][2] is None and runs[-1][0].trainable == here.trainable:
-                runs[-1] = _run(runs[-1][0], here), _run(runs[-1][1], there), None
+        for local, full in zip(self.layout.segments, self.whole.layout.segments, strict=True):
+            rows = self._rows_of.get(local.name)
+            if rows is None and runs and runs[-1][2] is None and runs[-1][0].trainable == local.trainable:
+                runs[-1] = _merge_segments(runs[-1][0], local), _merge_segments(runs[-1][1], full), None
             else:
-                runs.append((here, there, rows))
+                runs.append((local, full, rows))
         return runs
 
     def _views(self, own: Array, whole: Array) -> Iterator[tuple[Array, Array, Array | None]]:
-        """The places of `_runs` in both vectors. Slots of an optimizer lack buffers, which come last."""
-        for here, there, rows in self._runs:
-            if here.stop <= own.size:
-                yield _view(own, here), _view(whole, there), rows
+        """Yield matching views of a working-set vector and a full vector. Optimizer state has no buffers."""
+        for local, full, rows in self._copy_plan:
+            if local.stop <= own.size:
+                yield _view(own, local), _view(whole, full), rows
 
 
-def _run(first: Segment, last: Segment) -> Segment:
-    """Neighbours as one vector."""
+def _merge_segments(first: Segment, last: Segment) -> Segment:
+    """Merge adjacent segments into one flat segment."""
     return Segment(first.name, first.start, last.stop, (last.stop - first.start,), first.trainable)
 
 
