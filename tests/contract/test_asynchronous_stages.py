@@ -88,7 +88,7 @@ def trained(strategy: ModelParallel | TreeAggregate, workers: int, **settings: A
 
 @pytest.mark.parametrize("stages", [2, 3, 4])
 @pytest.mark.parametrize(("microbatches", "replicas", "every"), [(1, 1, None), (2, 2, None), (1, 2, 3), (5, 1, 3)])
-def test_each_stage_lacks_the_last_updates(
+def test_each_stage_uses_the_expected_stale_weights(
     stages: int, microbatches: int, replicas: int, every: int | None, tmp_path: Path
 ) -> None:
     """With whole minibatches S - 1 - s of them in stage s, and with S - 1 microbatches or more a single one."""
@@ -103,7 +103,7 @@ def test_each_stage_lacks_the_last_updates(
     np.testing.assert_allclose(model.history["loss"], losses, rtol=1e-11)
 
 
-def test_one_stage_is_plain_training() -> None:
+def test_one_stage_equals_synchronous_training() -> None:
     alone = trained(TreeAggregate(), 1)
     for strategy in (ModelParallel(1, asynchronous=True), ModelParallel(1, 2, asynchronous=True)):
         np.testing.assert_allclose(trained(strategy, 2).params, alone.params, rtol=0, atol=1e-12)
@@ -135,7 +135,7 @@ def test_the_pipeline_is_filled_once_an_epoch(stages: int, microbatches: int) ->
 
 
 @pytest.mark.parametrize("microbatches", [1, 4])
-def test_all_stop_after_the_same_update_within_an_epoch(microbatches: int) -> None:
+def test_all_stages_stop_after_the_same_step(microbatches: int) -> None:
     strategy = Watched(3, 1, microbatches, asynchronous=True, peers=([],))
     net = nn.Sequential((nn.Dense(5), Does(lambda ctx: time.sleep(0.001)), nn.Dense(4), nn.Dense(3)))
     training = {"epochs": 1, "batch_size": 4}
@@ -146,7 +146,7 @@ def test_all_stop_after_the_same_update_within_an_epoch(microbatches: int) -> No
 
 
 @pytest.mark.parametrize("every_steps", [1, 2, 5])
-def test_a_resumed_run_repeats_the_bits(every_steps: int, tmp_path: Path) -> None:
+def test_resume_is_bitwise_identical(every_steps: int, tmp_path: Path) -> None:
     """Since no minibatch is under way when a checkpoint is written, if both write them after the same updates."""
     strategy = ModelParallel(3, 1, 1, asynchronous=True)
     whole, parts = (CheckpointPlan(str(tmp_path / name), every_steps=every_steps) for name in ("whole", "parts"))
@@ -158,7 +158,7 @@ def test_a_resumed_run_repeats_the_bits(every_steps: int, tmp_path: Path) -> Non
     assert resumed.params.tobytes() == expected.params.tobytes()
 
 
-def test_what_need_not_recur_is_tried_again(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_transient_failure_is_retried(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     count = [0]
 
     def fall(ctx: nn.Ctx) -> None:
@@ -175,13 +175,13 @@ def test_what_need_not_recur_is_tried_again(tmp_path: Path, caplog: pytest.LogCa
 
 
 @pytest.mark.parametrize("recompute", [False, True])
-def test_a_second_forward_pass_sees_the_same_weights(recompute: bool) -> None:
+def test_recomputation_uses_the_stashed_weights(recompute: bool) -> None:
     strategy = ModelParallel(4, 1, 1, recompute=recompute, cuts=CUTS[4], asynchronous=True)
     plain = ModelParallel(4, 1, 1, cuts=CUTS[4], asynchronous=True)
     assert trained(strategy, 1).params.tobytes() == trained(plain, 1).params.tobytes()
 
 
-def test_older_weights_count_as_memory() -> None:
+def test_memory_estimate_includes_stashed_weights() -> None:
     """In the first of four stages: weights, gradient, velocity, three older versions; outputs of four minibatches."""
     net = nn.Sequential((nn.Dense(1000), nn.Dense(1), nn.Dense(1), nn.Dense(3)))
     needed = 8 * ((3 + 3) * 7 * 1000 + 4 * BATCH * 1000)
@@ -193,7 +193,7 @@ def test_older_weights_count_as_memory() -> None:
         trained(replace(strategy, memory_gb=0.999e-9 * needed), 1, net=net)
 
 
-def test_what_does_not_go_together() -> None:
+def test_incompatible_options_are_rejected() -> None:
     with pytest.raises(ValueError, match=r"never wait for the end of a minibatch; chunks = 2 .* Leave one of them out"):
         ModelParallel(2, chunks=2, asynchronous=True)
     with pytest.raises(ValueError, match=r"schedule = 'gpipe' arranges"):

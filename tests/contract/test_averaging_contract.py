@@ -110,7 +110,7 @@ def _diloco() -> Callable[[Array, Array], Array]:
     [(None, lambda: lambda x, mean: mean), (SlowMo(0.5), _slowmo), (DiLoCo(), _diloco)],
     ids=["average", "slowmo", "diloco"],
 )
-def test_local_updates_and_rounds_by_hand(
+def test_local_sgd_matches_a_reference_loop(
     through: Any, period: int, outer: Any, rule: Callable[[], Any], tmp_path: Path
 ) -> None:
     table = blobs(112)  # 7 updates an epoch, all of them full
@@ -140,7 +140,7 @@ def test_updates_are_synchronous_before_the_start_step() -> None:
     assert abs(early.params - together.params).max() > 1e-6
 
 
-def test_elastic_workers_follow_a_centre(tmp_path: Path) -> None:
+def test_easgd_matches_a_reference_loop(tmp_path: Path) -> None:
     """x_i <- x_i - a (x_i - c), c <- c + a sum (x_i - c), after every second local update."""
     table, alpha = blobs(96), 0.2
     model = train(table, ModelAveraging(2, elastic=Elastic(alpha)))
@@ -177,7 +177,7 @@ class Interrupted(Callback):
     ],
     ids=["slowmo", "elastic", "average", "top_k", "one_bit", "driver"],
 )
-def test_a_resumed_run_repeats_the_bits(strategy: Any, tmp_path: Path) -> None:
+def test_resume_is_bitwise_identical(strategy: Any, tmp_path: Path) -> None:
     """Weights, slots and memories of every worker are part of a checkpoint."""
     table, given = blobs(90), {"optimizer": Adam(0.01), "training": {"epochs": 4, "dtype": "float32"}}
     whole = train(table, strategy, **given)
@@ -197,7 +197,7 @@ def test_a_checkpoint_that_becomes_due_within_a_round_is_written_after_it(
     assert sorted(path.name for path in tmp_path.iterdir()) == [f"step-{step:08d}" for step in expected]
 
 
-def test_another_number_of_workers_goes_on_from_the_average(tmp_path: Path) -> None:
+def test_resume_with_another_worker_count_starts_from_the_average(tmp_path: Path) -> None:
     table, plan = blobs(90), CheckpointPlan(str(tmp_path))
     stopped = train(table, ModelAveraging(4), checkpoints=plan, callbacks=[Interrupted(1)])
     resumed = train(table, ModelAveraging(4), 2, checkpoints=plan)
@@ -205,7 +205,7 @@ def test_another_number_of_workers_goes_on_from_the_average(tmp_path: Path) -> N
     assert resumed.history["loss"][1] < stopped.history["loss"][0]
 
 
-def test_history_tells_of_rounds_and_of_what_was_sent() -> None:
+def test_history_records_rounds_and_traffic() -> None:
     model = train(blobs(112), ModelAveraging(3, compressor=TopK(0.05)))
     assert model.history["rounds"] == [2, 2]  # of 14 updates, after 3, 6, 9 and 12
     assert all(d > 0 for d in model.history["distance"])
@@ -214,17 +214,17 @@ def test_history_tells_of_rounds_and_of_what_was_sent() -> None:
 
 
 @pytest.mark.parametrize("settings", [{"elastic": Elastic()}, {"compressor": TopK(0.1)}, {"optimizer_state": "keep"}])
-def test_rounds_through_the_driver_keep_nothing_on_workers(settings: dict[str, Any]) -> None:
+def test_driver_rounds_reject_worker_state(settings: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match="workers hold nothing"):
         ModelAveraging(**{"optimizer_state": "reset", "through": "driver"} | settings)
 
 
-def test_a_slice_of_the_optimizer_and_a_compressor_exclude_each_other() -> None:
+def test_sharded_optimizer_rejects_a_compressor() -> None:
     with pytest.raises(ValueError, match="shard_optimizer"):
         AllReduce(shard_optimizer=True, compressor=TopK(0.1))
 
 
-def test_configurations_name_outer_rules_and_compressors() -> None:
+def test_configuration_selects_outer_optimizer_and_compressor() -> None:
     from sparkdl.config import from_dict
 
     table = {

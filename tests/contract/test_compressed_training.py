@@ -125,7 +125,7 @@ def moved(model: TrainedModel) -> Array:
 
 @pytest.mark.parametrize("compressor", FEEDBACK)
 @pytest.mark.parametrize("mode", MODES)
-def test_updates_and_what_is_owed_make_up_all_mean_gradients(mode: str, compressor: Any, tmp_path: Path) -> None:
+def test_updates_plus_residuals_equal_the_mean_gradients(mode: str, compressor: Any, tmp_path: Path) -> None:
     found = Memories()
     model = train(mode, compressor, 5, callbacks=[found])
     assert 0 in model.data.train_counts
@@ -135,7 +135,7 @@ def test_updates_and_what_is_owed_make_up_all_mean_gradients(mode: str, compress
 
 
 @pytest.mark.parametrize("mode", ["allreduce", "servers-bsp"])
-def test_other_workers_and_another_compressor_owe_the_same(mode: str, tmp_path: Path) -> None:
+def test_residuals_survive_a_change_of_workers_or_compressor(mode: str, tmp_path: Path) -> None:
     folder = str(tmp_path / "checkpoints")
     train(mode, TopK(0.1), 3, epochs=1, checkpoints=CheckpointPlan(folder))
     found, plan = Memories(), CheckpointPlan(folder, resume=folder)
@@ -146,7 +146,7 @@ def test_other_workers_and_another_compressor_owe_the_same(mode: str, tmp_path: 
 
 @pytest.mark.parametrize("compressor", [DGC(0.05), RandomK(0.1)], ids=lambda c: type(c).__name__)
 @pytest.mark.parametrize("mode", ["allreduce", "servers-bsp"])
-def test_a_last_minibatch_of_one_row_does_no_harm(mode: str, compressor: Any) -> None:
+def test_one_row_minibatch_does_not_destabilize_error_feedback(mode: str, compressor: Any) -> None:
     """What is remembered of four minibatches of 24 rows must not weigh on a fifth of one."""
     model = fit(
         blobs(97),

@@ -49,7 +49,7 @@ def dedicated(way: dict[str, Any], servers: int = 2) -> ParameterServer:
 
 @pytest.mark.parametrize("group", [1, 2])
 @pytest.mark.parametrize("given", [{}, {"update_on": "workers", "window": 4}], ids=["servers", "workers"])
-def test_workers_train_as_if_they_were_alone(given: dict[str, Any], group: int) -> None:
+def test_dedicated_servers_do_not_change_the_result(given: dict[str, Any], group: int) -> None:
     """The same rows reach the same workers: the same bits."""
     way = {"consistency": "bsp", "group": group, **given}
     spec = DataSpec(features=("features",), label="label", dtype="float64", valid_fraction=0.2)
@@ -70,7 +70,7 @@ class Losses(Callback):
         self.seen.append((run.step, logs["loss"]))
 
 
-def test_the_driver_hears_of_every_step_and_its_loss() -> None:
+def test_driver_receives_every_step_and_loss() -> None:
     """From the first rank, which does not train; the loss is that of all workers, as with allreduce."""
     heard, expected = Losses(), Losses()
     train(blobs(96), dedicated({"consistency": "bsp"}), callbacks=[heard])
@@ -93,7 +93,7 @@ def test_checkpoints_within_epochs_and_resumption(way: dict[str, Any], tmp_path:
     assert resumed.history["loss"][-1] < stopped.history["loss"][-1]
 
 
-def test_slots_of_workers_are_those_of_one_who_trains(tmp_path: Path) -> None:
+def test_reported_optimizer_state_is_from_a_training_rank(tmp_path: Path) -> None:
     """Resumed on one worker: slots come from the checkpoint's common state, not from a row of each rank."""
     given: dict[str, Any] = {"optimizer": Adam(0.01), "checkpoints": CheckpointPlan(str(tmp_path / "a"))}
     way = {"consistency": "bsp", "update_on": "workers", "window": 6}
@@ -108,7 +108,7 @@ def test_slots_of_workers_are_those_of_one_who_trains(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_stop_within_an_epoch_leaves_one_state(way: dict[str, Any], tmp_path: Path) -> None:
+def test_mid_epoch_stop_leaves_a_consistent_state(way: dict[str, Any], tmp_path: Path) -> None:
     plan, slow = CheckpointPlan(str(tmp_path), every_steps=1000), nn.Sequential((Slow(0.003), *mlp().layers))
     given: dict[str, Any] = {"net": slow, "checkpoints": plan, "training": {"epochs": 2}}
     stopped = train(blobs(1600), dedicated(way), callbacks=[StopAt(5)], **given)
@@ -131,14 +131,14 @@ def test_failures_end_the_launch(way: dict[str, Any], error: type[Exception]) ->
         assert train(blobs(96), dedicated(way), **given).history["step"] == [6, 12]
 
 
-def test_servers_that_would_leave_nobody_to_train() -> None:
+def test_at_least_one_worker_must_train() -> None:
     with pytest.raises(ConfigError, match=r"strategy\.servers = 2 dedicated servers of 2 workers leave none to train"):
         dedicated({}).placement(2)
     with pytest.raises(ConfigError, match=r"set strategy\.servers to 1 or more"):
         ParameterServer(dedicated=True)
 
 
-def test_rows_are_not_called_skewed(caplog: pytest.LogCaptureFixture) -> None:
+def test_empty_server_shards_cause_no_skew_warning(caplog: pytest.LogCaptureFixture) -> None:
     """One of three workers trains: it holds three times what each would hold of three."""
     with caplog.at_level("WARNING", "sparkdl"):
         model = train(blobs(400), dedicated({"consistency": "bsp"}), 1, spec=SPEC)

@@ -40,7 +40,7 @@ def trained(strategy: Any, workers: int = 3, net: nn.Layer = WIDE, **settings: A
 @pytest.mark.parametrize("servers", [1, 2, 3])
 @pytest.mark.parametrize("optimizer", [SGD(0.1, 0.9), Adam(0.01), LAMB(0.01)], ids=lambda o: type(o).__name__)
 @pytest.mark.parametrize("clip", [Clip(), Clip(norm=0.2)], ids=["free", "clipped"])
-def test_with_and_without_are_the_same(servers: int, optimizer: Any, clip: Clip) -> None:
+def test_factored_and_dense_pushes_give_the_same_weights(servers: int, optimizer: Any, clip: Clip) -> None:
     given: dict[str, Any] = {"optimizer": optimizer, "training": {"clip": clip}}
     norms = [Norms(), Norms()]
     strategies = [ParameterServer("bsp", servers=servers, factors=factors) for factors in (True, False)]
@@ -51,7 +51,7 @@ def test_with_and_without_are_the_same(servers: int, optimizer: Any, clip: Clip)
     assert short.history["sent_mb"][-1] < full.history["sent_mb"][-1]
 
 
-def test_bytes_of_a_square_layer() -> None:
+def test_factors_reduce_the_traffic_of_a_square_layer() -> None:
     """Dense 512 -> 512 with 8 rows: 8 (512 + 512) numbers a step in place of 512^2; 512 -> 3 goes as it is."""
     net = nn.Sequential((nn.Dense(512, bias=False), nn.Dense(3, bias=False)))
     training = {"batch_size": 8, "epochs": 1, "dtype": "float32"}
@@ -78,7 +78,7 @@ def test_a_matrix_on_several_servers_is_cut_at_its_rows() -> None:
         assert max(abs(a - n * r // servers) for r, a in enumerate(bounds)) <= 40 / 2
 
 
-def test_workers_without_rows_push_no_numbers() -> None:
+def test_workers_without_rows_push_empty_factors() -> None:
     """Minibatches of one row for two workers: 24 x 40 entries are 64 numbers of one, and none of the other."""
     given: dict[str, Any] = {"training": {"batch_size": 1, "epochs": 1}}
     short, full = (trained(ParameterServer("bsp", servers=1, factors=f), 2, **given) for f in (True, False))
@@ -99,7 +99,7 @@ def test_workers_without_rows_push_no_numbers() -> None:
     ],
     ids=["backup", "ssp", "async", "dedicated"],
 )
-def test_modes_learn_with_factors(settings: dict[str, Any]) -> None:
+def test_every_consistency_model_converges_with_factors(settings: dict[str, Any]) -> None:
     given: dict[str, Any] = {"optimizer": Adam(0.01), "training": {"epochs": 4}}
     short, full = (trained(ParameterServer(factors=f, **settings), **given) for f in (True, False))
     assert short.history["loss"][-1] < 0.7 * short.history["loss"][0]
@@ -115,7 +115,7 @@ def test_modes_learn_with_factors(settings: dict[str, Any]) -> None:
         ({"consistency": "ssp"}, {"clip": Clip(value=0.01)}),  # clipped by the worker, which has no product
     ],
 )
-def test_elsewhere_they_have_no_effect(settings: dict[str, Any], training: dict[str, Any]) -> None:
+def test_factors_are_ignored_with_unsupported_options(settings: dict[str, Any], training: dict[str, Any]) -> None:
     settings = {"consistency": "bsp"} | settings
     workers = 1 if settings["consistency"] == "ssp" else 3  # for the same bits twice
     models = [trained(ParameterServer(factors=f, **settings), workers, training=training) for f in (True, False)]
@@ -124,7 +124,7 @@ def test_elsewhere_they_have_no_effect(settings: dict[str, Any], training: dict[
 
 
 @pytest.mark.parametrize("clip", [Clip(value=0.01), Clip(norm=0.1)], ids=repr)
-def test_their_products_are_clipped(clip: Clip) -> None:
+def test_factored_gradients_are_clipped(clip: Clip) -> None:
     for consistency, workers in (("bsp", 3), ("ssp", 1)):
         strategies = [ParameterServer(consistency, factors=f) for f in (True, False)]  # type: ignore[arg-type]
         short, full = (trained(strategy, workers, training={"clip": clip}) for strategy in strategies)
@@ -132,7 +132,7 @@ def test_their_products_are_clipped(clip: Clip) -> None:
 
 
 @pytest.mark.parametrize("batch", [3, 6, 12, 24, 48])
-def test_layers_that_are_shared(batch: int) -> None:
+def test_shared_layers_accumulate_factors(batch: int) -> None:
     """Twice the rows of a minibatch: as factors, formed after the second use, or from the first on."""
     nodes = [
         nn.Node("one", "a", nn.Dense(12)),
@@ -146,7 +146,7 @@ def test_layers_that_are_shared(batch: int) -> None:
     np.testing.assert_allclose(served.params, reduced.params, rtol=0, atol=1e-12)
 
 
-def test_what_is_not_finite_is_skipped() -> None:
+def test_nonfinite_factors_are_skipped() -> None:
     class Breaks(nn.Layer):
         def out_shape(self, in_shape: nn.Shape) -> nn.Shape:
             return in_shape
@@ -184,7 +184,7 @@ def taken(rows: int, cuts: tuple[int, ...] = ()) -> tuple[Factors, np.ndarray, n
 
 @pytest.mark.parametrize(("cuts", "most"), [((), 11), ((300,), 7), ((30, 660), 7), ((600, 600), 11), ((30, 60), 5)])
 @pytest.mark.parametrize("rows", [1, 5, 6, 7, 8, 11, 12])
-def test_what_is_encoded_comes_out(rows: int, cuts: tuple[int, ...], most: int) -> None:
+def test_codec_round_trip(rows: int, cuts: tuple[int, ...], most: int) -> None:
     """20 x 30 entries on p servers are more than rows (20 + 30 p) numbers up to so many rows."""
     factors, vec, x, dy = taken(rows, cuts)
     expected = vec.copy()
@@ -202,7 +202,7 @@ def test_what_is_encoded_comes_out(rows: int, cuts: tuple[int, ...], most: int) 
 
 
 @pytest.mark.parametrize("spoil", [lambda m: m[:-8], lambda m: np.append(m, np.zeros(8, np.uint8)), None])
-def test_messages_that_cannot_be_right(spoil: Any) -> None:
+def test_malformed_messages_are_rejected(spoil: Any) -> None:
     factors, vec, *_ = taken(3)
     message = factors.message(0, vec)
     if spoil is None:
@@ -213,14 +213,14 @@ def test_messages_that_cannot_be_right(spoil: Any) -> None:
         factors.codecs[0].add_into(np.zeros_like(vec), message)
 
 
-def test_nothing_but_a_matrix_of_the_gradient_is_taken() -> None:
+def test_only_weight_matrices_are_factored() -> None:
     factors, vec, x, dy = taken(3)
     assert not factors.take(np.zeros((20, 30)), x, dy)
     assert FactorCodec(()).encode(vec[:0], {}).size == 0
 
 
 @pytest.mark.parametrize("case", [c for c in LAYERS if c.id.startswith("dense")], ids=lambda c: c.id)
-def test_layers_ask_and_form_the_product_where_nobody_does(case: Any) -> None:
+def test_layer_forms_the_product_if_the_hook_declines(case: Any) -> None:
     """The gradient is the same whether someone declines, adds the product, or nobody is asked."""
     rng = np.random.default_rng(2)
     layout = Layout(case.layer.specs(case.in_shape))

@@ -54,7 +54,7 @@ class StopAt(Callback):
 
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("workers", [1, 2, 3, 5])
-def test_it_learns_whatever_the_number_of_workers(case: StrategyCase, workers: int) -> None:
+def test_converges_with_any_worker_count(case: StrategyCase, workers: int) -> None:
     model = train(blobs(200), case.strategy, workers, optimizer=Adam(0.02), training={"epochs": 8})
     losses = model.history["loss"]
     assert losses[-1] < 0.7 * losses[0]
@@ -63,7 +63,7 @@ def test_it_learns_whatever_the_number_of_workers(case: StrategyCase, workers: i
 
 
 @pytest.mark.parametrize("case", EXACT)
-def test_one_worker_trains_as_one_does(case: StrategyCase) -> None:
+def test_one_worker_equals_serial_training(case: StrategyCase) -> None:
     given: dict[str, Any] = {"optimizer": SGD(0.1, 0.9)}
     net = nn.Sequential((nn.Dense(8), nn.BatchNorm(), nn.Tanh(), nn.Dense(3)))
     alone = train(blobs(90), TreeAggregate(), 1, net=net, **given)
@@ -73,7 +73,7 @@ def test_one_worker_trains_as_one_does(case: StrategyCase) -> None:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_validation_and_an_empty_shard(case: StrategyCase) -> None:
+def test_validation_works_with_an_empty_shard(case: StrategyCase) -> None:
     spec = DataSpec(features=("features",), label="label", dtype="float64", valid_fraction=0.3)
     model = train(blobs(12), case.strategy, 6, spec=spec)
     assert len(model.history["val_loss"]) == 2
@@ -82,7 +82,7 @@ def test_validation_and_an_empty_shard(case: StrategyCase) -> None:
 
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("workers", [3, 2])
-def test_a_resumed_run_goes_on(case: StrategyCase, workers: int, tmp_path: Path) -> None:
+def test_training_resumes_from_a_checkpoint(case: StrategyCase, workers: int, tmp_path: Path) -> None:
     plan, optimizer = CheckpointPlan(str(tmp_path), every_steps=4), Adam(0.01)
     stopped = train(blobs(90), case.strategy, checkpoints=plan, callbacks=[Interrupted(2)], optimizer=optimizer)
     resumed = train(blobs(90), case.strategy, workers, checkpoints=plan, optimizer=optimizer, training={"epochs": 5})
@@ -92,7 +92,7 @@ def test_a_resumed_run_goes_on(case: StrategyCase, workers: int, tmp_path: Path)
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_a_stop_within_an_epoch_leaves_one_state(case: StrategyCase, tmp_path: Path) -> None:
+def test_mid_epoch_stop_leaves_a_consistent_state(case: StrategyCase, tmp_path: Path) -> None:
     plan = CheckpointPlan(str(tmp_path), every_steps=1000)
     slow = nn.Sequential((Slow(0.003), *mlp().layers))
     given: dict[str, Any] = {"net": slow, "checkpoints": plan, "training": {"epochs": 3}}
@@ -104,7 +104,7 @@ def test_a_stop_within_an_epoch_leaves_one_state(case: StrategyCase, tmp_path: P
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_an_exception_on_one_rank_ends_all_soon(case: StrategyCase) -> None:
+def test_exception_on_one_rank_stops_all_ranks(case: StrategyCase) -> None:
     """Also where the others would have had work for long."""
     layer = Fails(ValueError("the layer says no"), after=7)
     net, started = nn.Sequential((Slow(0.05), layer, *mlp().layers)), time.monotonic()
@@ -114,7 +114,7 @@ def test_an_exception_on_one_rank_ends_all_soon(case: StrategyCase) -> None:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_what_need_not_recur_is_tried_again(case: StrategyCase, caplog: pytest.LogCaptureFixture) -> None:
+def test_transient_failure_is_retried(case: StrategyCase, caplog: pytest.LogCaptureFixture) -> None:
     layer = Fails(OSError("disk"), after=20)
     model = train(blobs(90), case.strategy, net=nn.Sequential((layer, *mlp().layers)), training={"epochs": 4})
     assert model.history["step"] == [6, 12, 18, 24]
@@ -127,7 +127,7 @@ def test_pickles_and_compares(case: StrategyCase) -> None:
 
 
 @pytest.mark.parametrize("case", QUEUED)
-def test_a_fast_worker_makes_more_of_the_minibatches(case: StrategyCase) -> None:
+def test_fast_worker_processes_more_minibatches(case: StrategyCase) -> None:
     """An epoch is S minibatches for each of P workers in all, and does not wait for the slow one to make its S."""
     counts: dict[int, int] = {}
     net = nn.Sequential((Slow(0.002, slowest=0.3, counts=counts), *mlp().layers))
@@ -137,7 +137,7 @@ def test_a_fast_worker_makes_more_of_the_minibatches(case: StrategyCase) -> None
     assert few < 20 < many
 
 
-def test_hogwild_loses_nothing_where_supports_are_disjoint() -> None:
+def test_hogwild_loses_no_disjoint_updates() -> None:
     """One-hot rows: each has a weight of its own, w <- w + c (y - w) a visit, so that w = y (1 - (1 - c)^visits)."""
     rows, lr = 40, 0.05
     x = np.eye(rows)
@@ -166,19 +166,19 @@ def _sums(values: list[float], n: int) -> Iterator[tuple[float, ...]]:
 
 
 @pytest.mark.parametrize("period", [1, 4])
-def test_asynchronous_pairs_come_together(period: int) -> None:
+def test_asynchronous_gossip_reaches_consensus(period: int) -> None:
     """Workers that swap weights stay closer to one another than those that do not."""
     model = train(blobs(200), Gossip(asynchronous=True, period=period), 4, training={"epochs": 6})
     first = train(blobs(200), Gossip(asynchronous=True, period=10**6), 4, training={"epochs": 6})
     assert model.history["consensus_distance"][-1] < 0.7 * first.history["consensus_distance"][-1]
 
 
-def test_asynchronous_gossip_has_no_rounds() -> None:
+def test_asynchronous_gossip_rejects_synchronous_options() -> None:
     with pytest.raises(ValueError, match="asynchronous gossip has no push_sum"):
         Gossip(asynchronous=True, push_sum=True)
 
 
-def test_stale_reads_hold_what_the_bound_says(tmp_path: Path) -> None:
+def test_reads_respect_the_staleness_bound(tmp_path: Path) -> None:
     """From what the servers recorded: a worker that reads for its contribution c sees all up to c - s of everybody."""
     bound, workers = 2, 4
     net = nn.Sequential((Slow(0.0, jitter=0.004), *mlp().layers))

@@ -71,7 +71,7 @@ def tensors(model: sparkdl.TrainedModel) -> dict[str, bytes]:
 
 @pytest.mark.parametrize("threads", [1, 2])
 @pytest.mark.parametrize("mode", MODES)
-def test_frozen_parameters_keep_their_bits(mode: str, threads: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_frozen_parameters_do_not_change(mode: str, threads: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OMP_NUM_THREADS", str(threads))
     for limit, value in {"LEAST_WORK": 0, "LEAST_REUSE": 0, "LEAST_ROWS": 1}.items():
         monkeypatch.setattr(cores, limit, value)
@@ -83,7 +83,7 @@ def test_frozen_parameters_keep_their_bits(mode: str, threads: int, monkeypatch:
     assert model.evaluate(table())["accuracy"] > 0.7
 
 
-def test_another_head_on_frozen_layers(tmp_path: Path) -> None:
+def test_new_head_trains_on_frozen_layers(tmp_path: Path) -> None:
     """What transfer learning is: weights of a file, but for the last layer; a run that resumes has the same start."""
     first = train()
     first.save(str(tmp_path / "model"))
@@ -99,7 +99,7 @@ def test_another_head_on_frozen_layers(tmp_path: Path) -> None:
         train(epochs=5, **options | {"freeze": ()})
 
 
-def test_patterns_and_weights_that_do_not_fit(tmp_path: Path) -> None:
+def test_mismatched_patterns_and_weights_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"model\.freeze: 'conv_9' matches no parameter. The layers .* conv2d_1"):
         train(freeze=["conv_9"])
     with pytest.raises(ConfigError, match="nothing is left to train"):

@@ -75,7 +75,7 @@ def alone() -> TrainedModel:
 
 
 @pytest.mark.parametrize(("replicas", "stages", "slices"), GRIDS)
-def test_every_grid_gives_what_one_worker_does(replicas: int, stages: int, slices: int, alone: TrainedModel) -> None:
+def test_every_grid_equals_one_worker(replicas: int, stages: int, slices: int, alone: TrainedModel) -> None:
     """Also in what the callbacks are told; and no rank holds more than its part."""
     strategy = Watched(stages, slices, peers=([],))
     assert_equal(train(strategy, replicas * stages * slices), alone)
@@ -91,14 +91,18 @@ def test_every_grid_gives_what_one_worker_does(replicas: int, stages: int, slice
 
 @pytest.mark.parametrize("schedule", ["1f1b", "gpipe"])
 @pytest.mark.parametrize(("recompute", "microbatches"), [(False, 1), (True, 3), (False, 40), (True, 40)])
-def test_microbatches_do_not_show(schedule: str, recompute: bool, microbatches: int, alone: TrainedModel) -> None:
+def test_microbatch_count_does_not_change_the_result(
+    schedule: str, recompute: bool, microbatches: int, alone: TrainedModel
+) -> None:
     assert_equal(train(ModelParallel(2, 1, microbatches, schedule, recompute), 4), alone)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("grid", [(2, 1, 2), (3, 1, 3), (2, 2, 4), (4, 1, 8)])  # stages, slices, workers
 @pytest.mark.parametrize(("schedule", "microbatches"), [("1f1b", 0), ("1f1b", 12), ("1f1b", 5), ("gpipe", 4)])
-def test_chunks_do_not_show(grid: tuple[int, int, int], schedule: str, microbatches: int, alone: TrainedModel) -> None:
+def test_interleaving_does_not_change_the_result(
+    grid: tuple[int, int, int], schedule: str, microbatches: int, alone: TrainedModel
+) -> None:
     """Microbatches go round the stages several times."""
     stages, slices, workers = grid
     strategy = ModelParallel(stages, slices, microbatches, schedule, microbatches == 4, chunks=2)
@@ -106,7 +110,7 @@ def test_chunks_do_not_show(grid: tuple[int, int, int], schedule: str, microbatc
 
 
 @pytest.mark.parametrize("cuts", [("dense_2", "tanh_7"), ("tanh_1", "dense_8")])
-def test_cuts_by_name(cuts: tuple[str, ...], alone: TrainedModel) -> None:
+def test_named_cuts_define_the_stages(cuts: tuple[str, ...], alone: TrainedModel) -> None:
     """A stage may have no parameters at all."""
     assert_equal(train(ModelParallel(3, cuts=cuts), 3), alone)
     assert_equal(train(ModelParallel(3, cuts=("tanh_7", "dense_8")), 3), alone)
@@ -130,7 +134,7 @@ def test_cuts_by_name(cuts: tuple[str, ...], alone: TrainedModel) -> None:
     ids=["accumulate", "rows-of-one", "clip", "lamb", "plateau", "best", "frozen", "head", "weights", "few-rows"],
 )
 @pytest.mark.parametrize("strategy", [ModelParallel(2), ModelParallel(1, 3)], ids=["stages", "slices"])
-def test_all_else_is_as_ever(settings: dict[str, Any], strategy: ModelParallel) -> None:
+def test_training_options_match_data_parallelism(settings: dict[str, Any], strategy: ModelParallel) -> None:
     settings = {"table": blobs(90, weights=True)} | settings
     if strategy.tensor > 1 and isinstance(settings.get("optimizer"), LAMB):
         with pytest.raises(ConfigError, match=r"LAMB looks at whole tensors, .* Take another, such as adam"):
@@ -157,7 +161,7 @@ MIXED = {  # nets for samples (6,) of integers below 9, and the layers to split,
 
 @pytest.mark.parametrize("kind", MIXED)
 @pytest.mark.parametrize("grid", [(1, 2), (1, 3), (2, 2)])
-def test_layers_in_slices_and_what_stands_between_them(kind: str, grid: tuple[int, int]) -> None:
+def test_tensor_parallel_layers_equal_unsharded_layers(kind: str, grid: tuple[int, int]) -> None:
     """BatchNorm on a slice of the features sees all rows of a microbatch. Other layers get all features again."""
     layers, split = MIXED[kind]
     tokens = pa.table({"features": list(np.arange(540).reshape(90, 6) ** 2 % 9 * 1.0), "label": np.arange(90) % 3})
@@ -178,7 +182,9 @@ def test_layers_in_slices_and_what_stands_between_them(kind: str, grid: tuple[in
     ids=["plain", "weighted", "joined"],
 )
 @pytest.mark.parametrize("grid", [(1, 2), (1, 4), (2, 2)])
-def test_classes_in_slices(loss: nn.Loss, metrics: tuple[Metric, ...], grid: tuple[int, int]) -> None:
+def test_sharded_logits_equal_unsharded_logits(
+    loss: nn.Loss, metrics: tuple[Metric, ...], grid: tuple[int, int]
+) -> None:
     table = blobs(90, weights=True)
     table = table.set_column(table.column_names.index("label"), "label", pa.array(np.arange(90) ** 2 % 11 % 9))
     settings: dict[str, Any] = {"table": table, "loss": loss, "metrics": metrics, "classes": range(9)}
@@ -192,7 +198,7 @@ def test_classes_in_slices(loss: nn.Loss, metrics: tuple[Metric, ...], grid: tup
     assert strategy._division(task, size).stage(grid[0] - 1).sliced == (len(metrics) < 2 or metrics[1] != LogLoss())
 
 
-def test_layers_are_chosen_by_name() -> None:
+def test_split_patterns_select_layers() -> None:
     net, one = nn.Sequential((nn.Dense(9), nn.Dense(8), nn.Dense(3))), 6 * 9 + 9 + 9 * 8 + 8 + 8 * 3 + 3
     held = {}
     for split in ((), ("dense_0",), ("dense_1",)):
@@ -203,7 +209,7 @@ def test_layers_are_chosen_by_name() -> None:
     assert held == {(): 8, ("dense_0",): 8 + 8 * 3 + 3, ("dense_1",): 6 * 9 + 9 + 3}
 
 
-def test_mixtures_are_those_of_the_microbatches() -> None:
+def test_mixup_works_per_microbatch() -> None:
     """With one of them they are one worker's."""
     settings: dict[str, Any] = {"training": {"mixup": 0.3}}
     assert_equal(train(ModelParallel(3, microbatches=1), 3, **settings), train(TreeAggregate(), 1, **settings))
@@ -212,7 +218,7 @@ def test_mixtures_are_those_of_the_microbatches() -> None:
 NORMALISED = nn.Sequential((nn.Dense(8), nn.BatchNorm(), nn.ReLU(), nn.Dense(7), nn.BatchNorm(), nn.Dense(3)))
 
 
-def test_batch_norm_sees_microbatches() -> None:
+def test_batch_norm_works_per_microbatch() -> None:
     """With one of them its statistics, and the running ones, are one worker's."""
     settings: dict[str, Any] = {"net": NORMALISED, "optimizer": SGD(0.1, 0.9)}
     one = train(TreeAggregate(), 1, **settings)
@@ -220,7 +226,7 @@ def test_batch_norm_sees_microbatches() -> None:
     assert abs(train(ModelParallel(3, microbatches=4), 3, **settings).params - one.params).max() > 1e-6
 
 
-def test_a_second_forward_pass_draws_the_same_numbers() -> None:
+def test_recomputation_reuses_dropout_masks() -> None:
     net = nn.Sequential((nn.Dense(16), nn.Dropout(0.5), nn.Tanh(), nn.Dropout(0.2), nn.Dense(3)))
     plain, again = (train(ModelParallel(2, recompute=recompute), 4, net) for recompute in (False, True))
     assert plain.params.tobytes() == again.params.tobytes()
@@ -236,7 +242,7 @@ def test_a_second_forward_pass_draws_the_same_numbers() -> None:
     ids=["another grid", "one process", "from allreduce"],
 )
 @pytest.mark.parametrize("every_steps", [None, 2])
-def test_any_other_mode_goes_on_from_a_checkpoint(
+def test_other_strategies_resume_from_the_checkpoint(
     first: tuple[Strategy, int], then: tuple[Strategy, int], every_steps: int | None, tmp_path: Path
 ) -> None:
     plan, given = CheckpointPlan(str(tmp_path), every_steps=every_steps), {"training": {"epochs": 4}}
@@ -252,7 +258,7 @@ def test_a_saved_model_has_all_parameters(tmp_path: Path, alone: TrainedModel) -
     np.testing.assert_allclose(loaded.params, alone.params, rtol=0, atol=1e-12)
 
 
-def test_stopping() -> None:
+def test_stop_request_ends_all_stages() -> None:
     strategy = Watched(pipeline=2, peers=([],))
     callback = EarlyStopping("val_loss", patience=1, min_delta=10.0, restore_best=False)
     model = train(strategy, 4, callbacks=[callback], training={"epochs": 50})
@@ -260,7 +266,7 @@ def test_stopping() -> None:
     assert len({(p.run.epoch, p.run.step) for p in strategy.peers[0]}) == 1
 
 
-def test_history_and_profile_tell_of_the_stages() -> None:
+def test_history_and_profile_cover_the_stages() -> None:
     def nap(ctx: nn.Ctx) -> None:
         if ctx.train:
             time.sleep(0.01)
@@ -300,7 +306,7 @@ def test_an_exception_in_one_stage_ends_all(place: str, layer: int) -> None:
 
 
 @pytest.mark.parametrize("every_steps", [None, 2])
-def test_what_need_not_recur_is_tried_again_to_the_same_bits(
+def test_retry_after_a_transient_failure_is_bitwise_identical(
     every_steps: int | None, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     count = [0]
@@ -319,7 +325,7 @@ def test_what_need_not_recur_is_tried_again_to_the_same_bits(
     assert model.params.tobytes() == train(strategy, 2, net, **given).params.tobytes()
 
 
-def test_gradients_that_are_not_finite() -> None:
+def test_nonfinite_gradients_raise_or_are_skipped() -> None:
     x = np.array(blobs(48)["features"].to_pylist())
     x[5, 0] = np.nan
     table = blobs(48).set_column(0, "features", [list(x)])
@@ -375,13 +381,13 @@ def test_gradients_that_are_not_finite() -> None:
         (lambda: ModelParallel(schedule="2f1b"), 2, "schedule must be one of 1f1b, gpipe; got '2f1b'"),
     ],
 )
-def test_what_cannot_be_is_said_in_a_sentence(make: Callable[[], Strategy], workers: int, why: str) -> None:
+def test_invalid_partitionings_are_rejected(make: Callable[[], Strategy], workers: int, why: str) -> None:
     with pytest.raises(ValueError, match=why):  # ConfigError is one
         train(make(), workers)
 
 
 @pytest.mark.parametrize(("memory_gb", "stages"), [(0, 1), (1.3e-5, 1), (1.2e-5, 2), (7e-6, 4)])
-def test_as_many_stages_as_the_memory_asks_for(memory_gb: float, stages: int, alone: TrainedModel) -> None:
+def test_auto_stage_count_respects_the_memory_limit(memory_gb: float, stages: int, alone: TrainedModel) -> None:
     """All ranks of four would hold the whole small net, if they could; rows are spread anew for fewer readers."""
     strategy = Watched("auto", memory_gb=memory_gb, peers=([],))
     assert_equal(train(strategy, 4), alone)
@@ -390,7 +396,7 @@ def test_as_many_stages_as_the_memory_asks_for(memory_gb: float, stages: int, al
     assert sum(sizes) == 4 // stages * alone.params.size
 
 
-def test_threads_of_one_process_share_what_is_free(monkeypatch: pytest.MonkeyPatch, alone: TrainedModel) -> None:
+def test_threads_share_the_free_memory(monkeypatch: pytest.MonkeyPatch, alone: TrainedModel) -> None:
     """A small model goes where little is free."""
     monkeypatch.setattr(choice, "free_bytes", lambda: 50 << 20)
     assert_equal(train(ModelParallel("auto"), 4), alone)
@@ -402,7 +408,7 @@ def test_a_batch_size_beyond_the_rows_needs_no_more_memory() -> None:
     assert_equal(train(ModelParallel("auto", memory_gb=0.001), 2, **settings), train(TreeAggregate(), 1, **settings))
 
 
-def test_passes_that_are_repeated_need_less_memory(alone: TrainedModel) -> None:
+def test_recomputation_needs_less_memory(alone: TrainedModel) -> None:
     """Of 8 microbatches only the inputs wait, of wide layers that have a few."""
     wide, tight = nn.Sequential([nn.Dense(500), nn.Tanh(), nn.Dense(2), nn.Dense(3)]), 1.6e-4
     strategy = ModelParallel(2, microbatches=8, memory_gb=tight, cuts=("dense_2",))
@@ -422,7 +428,7 @@ def test_the_number_of_workers_follows_from_the_slots() -> None:
         grid.plan(0, Slots(3))
 
 
-def test_a_net_that_is_no_chain() -> None:
+def test_non_sequential_network_is_rejected() -> None:
     graph = nn.Graph([nn.Node("a", "input", nn.Dense(3))], "a")
     with pytest.raises(ConfigError, match=r"divides a Sequential between its layers, and this net is a Graph"):
         train(ModelParallel(2), 2, graph)

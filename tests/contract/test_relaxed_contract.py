@@ -26,7 +26,7 @@ CASES = [pytest.param(c, id=c.id) for c in RELAXED]
 
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("workers", [1, 2, 3, 5])
-def test_it_learns_whatever_the_number_of_workers(case: StrategyCase, workers: int) -> None:
+def test_converges_with_any_worker_count(case: StrategyCase, workers: int) -> None:
     model = train(blobs(200), case.strategy, workers, optimizer=Adam(0.02), training={"epochs": 8})
     losses = model.history["loss"]
     assert losses[-1] < 0.6 * losses[0]
@@ -35,14 +35,14 @@ def test_it_learns_whatever_the_number_of_workers(case: StrategyCase, workers: i
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_twice_the_same_bits_and_an_empty_shard_takes_part(case: StrategyCase) -> None:
+def test_deterministic_with_an_empty_shard(case: StrategyCase) -> None:
     first, second = (train(blobs(5), case.strategy, 6) for _ in range(2))
     assert 0 in first.data.train_counts
     assert np.array_equal(first.params, second.params)
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_a_resumed_run_repeats_the_bits(case: StrategyCase, tmp_path: Path) -> None:
+def test_resume_is_bitwise_identical(case: StrategyCase, tmp_path: Path) -> None:
     given: dict[str, Any] = {"optimizer": Adam(0.01), "training": {"epochs": 4, "dtype": "float32"}}
     whole = train(blobs(90), case.strategy, **given)
     plan = CheckpointPlan(str(tmp_path))
@@ -51,7 +51,7 @@ def test_a_resumed_run_repeats_the_bits(case: StrategyCase, tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_another_number_of_workers_takes_over(case: StrategyCase, tmp_path: Path) -> None:
+def test_resume_with_another_worker_count(case: StrategyCase, tmp_path: Path) -> None:
     plan = CheckpointPlan(str(tmp_path))
     stopped = train(blobs(90), case.strategy, checkpoints=plan, callbacks=[Interrupted(1)])
     resumed = train(blobs(90), case.strategy, 2, checkpoints=plan)
@@ -70,7 +70,7 @@ def gradient_step(x: Array, batch: tuple[Array, Array, Array]) -> Array:
 
 
 @pytest.mark.parametrize("order", ["adapt_then_combine", "combine_then_adapt"])
-def test_mixing_with_metropolis_weights_by_hand(order: Any, tmp_path: Path) -> None:
+def test_metropolis_mixing_matches_a_reference_loop(order: Any, tmp_path: Path) -> None:
     """A star of three: the hub has degree 3 with itself, the leaves 2, so that an edge weighs 1/3."""
     table = blobs(100)
     w = np.array([[1, 1, 1], [1, 2, 0], [1, 0, 2]]) / 3
@@ -85,7 +85,7 @@ def test_mixing_with_metropolis_weights_by_hand(order: Any, tmp_path: Path) -> N
     np.testing.assert_allclose(model.history["consensus_distance"][-1], distance, rtol=1e-9)
 
 
-def test_push_sum_over_a_directed_ring_by_hand(tmp_path: Path) -> None:
+def test_push_sum_matches_a_reference_loop(tmp_path: Path) -> None:
     table = blobs(100)
     batches = minibatches(table, tmp_path)
     a = (np.eye(3) + np.roll(np.eye(3), 1, axis=0)) / 2  # rank j keeps a half and sends one to j + 1
@@ -98,7 +98,7 @@ def test_push_sum_over_a_directed_ring_by_hand(tmp_path: Path) -> None:
     np.testing.assert_allclose(model.params, x.mean(axis=0), rtol=0, atol=1e-12)
 
 
-def test_a_full_graph_has_no_distance_and_a_ring_some() -> None:
+def test_consensus_distance_is_zero_only_on_a_full_graph() -> None:
     assert train(blobs(100), Gossip(Full())).history["consensus_distance"][-1] < 1e-14
     assert train(blobs(100), Gossip(Ring()), 5).history["consensus_distance"][-1] > 1e-4
 
@@ -108,7 +108,7 @@ def test_a_longer_period_sends_less() -> None:
     assert seldom.history["sent_mb"][0] == pytest.approx(often.history["sent_mb"][0] / 7)
 
 
-def test_graphs_that_do_not_suit_are_refused_before_the_launch() -> None:
+def test_invalid_topology_is_rejected_before_launch() -> None:
     with pytest.raises(ConfigError, match=r"strategy\.topology.*push-sum"):
         train(blobs(40), Gossip(RandomOut()), 4)
     with pytest.raises(ConfigError, match=r"needs neighbours that stay the same.*Set strategy.topology"):

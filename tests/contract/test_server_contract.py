@@ -26,7 +26,7 @@ pytestmark = pytest.mark.long
 
 @pytest.mark.parametrize("servers", [1, 2, 3])
 @pytest.mark.parametrize("optimizer", [SGD(0.1, 0.9), Adam(0.01), LAMB(0.01)], ids=lambda o: type(o).__name__)
-def test_bulk_synchronous_is_an_allreduce(servers: int, optimizer: Any) -> None:
+def test_bsp_equals_allreduce(servers: int, optimizer: Any) -> None:
     net = nn.Sequential((nn.Dense(8), nn.BatchNorm(), nn.Tanh(), nn.Dense(3)))
     given: dict[str, Any] = {
         "optimizer": optimizer,
@@ -42,7 +42,7 @@ def test_bulk_synchronous_is_an_allreduce(servers: int, optimizer: Any) -> None:
 
 @pytest.mark.parametrize("strategy", [ParameterServer("bsp"), ParameterServer("bsp", update_on="workers", window=3)])
 @pytest.mark.parametrize("workers", [2, 5])
-def test_copies_change_no_bit(strategy: ParameterServer, workers: int) -> None:
+def test_replication_does_not_change_the_result(strategy: ParameterServer, workers: int) -> None:
     net = nn.Sequential((nn.Dense(8), nn.BatchNorm(), nn.Tanh(), nn.Dense(3)))
     plain, copied = (
         train(blobs(96), replace(strategy, replicate=r), workers, optimizer=Adam(0.01), net=net) for r in (False, True)
@@ -50,13 +50,13 @@ def test_copies_change_no_bit(strategy: ParameterServer, workers: int) -> None:
     assert plain.params.tobytes() == copied.params.tobytes()
 
 
-def test_no_staleness_has_the_bits_of_bulk_synchronous() -> None:
+def test_zero_staleness_equals_bsp() -> None:
     bsp, ssp = (train(blobs(96), ParameterServer(c, staleness=0), 5, optimizer=Adam(0.01)) for c in ("bsp", "ssp"))
     assert bsp.params.tobytes() == ssp.params.tobytes()
 
 
 @pytest.mark.parametrize("window", [1, 3, 10**6])
-def test_windows_of_all_workers_are_model_averaging(window: int) -> None:
+def test_bsp_windows_equal_model_averaging(window: int) -> None:
     """A window ends with its epoch; so does a period here, or it goes on over both epochs."""
     table, training = blobs(96), {"epochs": 1}
     served = train(table, ParameterServer("bsp", update_on="workers", window=window), training=training)
@@ -74,7 +74,7 @@ def test_servers_clip_the_gradient_of_all_workers(clip: Clip, settings: dict[str
 
 
 @pytest.mark.parametrize("compressor", [Float16(), PowerSGD(2)], ids=lambda c: type(c).__name__)
-def test_pushes_travel_compressed(compressor: Any) -> None:
+def test_pushes_are_compressed(compressor: Any) -> None:
     given: dict[str, Any] = {"training": {"epochs": 6}, "net": mlp(64)}  # more numbers than there are headers
     plain = train(blobs(200), ParameterServer("bsp", factors=False), **given)
     short = train(blobs(200), ParameterServer("bsp", compressor=compressor), **given)
@@ -95,7 +95,7 @@ class Naps(Base):
         return x, None
 
 
-def test_a_backup_worker_does_not_move_the_step_time() -> None:
+def test_backup_worker_does_not_block_the_others() -> None:
     """The others do not wait for the sleeper: what it brings late is dropped, and it joins them where they are."""
     net = nn.Sequential((Naps(0.1), *mlp().layers))
     model = train(blobs(192), ParameterServer("bsp", backup=1), 4, net=net)
@@ -103,7 +103,7 @@ def test_a_backup_worker_does_not_move_the_step_time() -> None:
     assert sum(model.history["pushes_dropped"]) > 0
 
 
-def test_late_workers_meet_for_checkpoints(tmp_path: Any) -> None:
+def test_stragglers_synchronize_for_checkpoints(tmp_path: Any) -> None:
     net = nn.Sequential((Naps(0.01), *mlp().layers))
     plan = CheckpointPlan(str(tmp_path), every_steps=5)
     model = train(blobs(192), ParameterServer("bsp", backup=2), 4, net=net, checkpoints=plan)
@@ -143,12 +143,12 @@ def test_a_callback_that_fails_ends_workers_that_wait() -> None:
         ({"damping": "half"}, "damping must be one of staleness, workers, none"),
     ],
 )
-def test_settings_that_do_not_go_together(settings: dict[str, Any], text: str) -> None:
+def test_incompatible_options_are_rejected(settings: dict[str, Any], text: str) -> None:
     with pytest.raises(ValueError, match=text):
         ParameterServer(**settings)
 
 
-def test_more_servers_than_workers() -> None:
+def test_more_servers_than_workers_is_rejected() -> None:
     with pytest.raises(ConfigError, match=r"strategy\.servers = 4, but there are 3 workers"):
         train(blobs(48), ParameterServer(servers=4))
     with pytest.raises(ConfigError, match=r"strategy\.replicate keeps a copy on another server"):

@@ -33,7 +33,7 @@ def _no_threads_are_left() -> Iterator[None]:
 
 @pytest.mark.parametrize("group", [2, 3, 5, 9])
 @pytest.mark.parametrize("optimizer", [SGD(0.1, 0.9), Adam(0.01), LAMB(0.01)], ids=lambda o: type(o).__name__)
-def test_bulk_synchronous_groups_are_an_allreduce(group: int, optimizer: Any) -> None:
+def test_bsp_groups_equal_allreduce(group: int, optimizer: Any) -> None:
     served = train(blobs(96), ParameterServer("bsp", group=group), 5, optimizer=optimizer)
     reduced = train(blobs(96), AllReduce(), 5, optimizer=optimizer)
     np.testing.assert_allclose(served.params, reduced.params, rtol=0, atol=1e-12)
@@ -50,7 +50,7 @@ def test_buffers_of_a_group_are_the_means_over_its_rows() -> None:
 @pytest.mark.parametrize(
     "given", [{}, {"update_on": "workers"}, {"update_on": "workers", "window": 4}], ids=["servers", "workers", "window"]
 )
-def test_a_group_is_one_worker_with_the_rows_of_all(given: dict[str, Any], clip: Clip) -> None:
+def test_group_equals_one_worker_with_the_same_rows(given: dict[str, Any], clip: Clip) -> None:
     """Shards 2 r and 2 r + 1 of four hold what shard r of two does."""
     training = {"clip": clip}
     together = train(blobs(96), ParameterServer("bsp", group=2, **given), 4, optimizer=Adam(0.01), training=training)
@@ -69,7 +69,7 @@ def test_all_workers_in_one_group_are_synchronous(consistency: Any) -> None:
 
 
 @pytest.mark.parametrize(("consistency", "most"), [("bsp", 0), ("ssp", 1), ("async", 12)])
-def test_servers_hear_from_groups_alone(consistency: Any, most: int, tmp_path: Path) -> None:
+def test_only_group_leaders_push(consistency: Any, most: int, tmp_path: Path) -> None:
     """7 workers are groups of 3, 3 and 1; an epoch of 6 steps is 6 pushes of each, or 18 in all, on each server."""
     strategy = ParameterServer(consistency, staleness=1, servers=2, group=3, trace=str(tmp_path))
     model = train(blobs(96), strategy, 7)
@@ -99,7 +99,7 @@ def test_backup_counts_groups() -> None:
 
 @pytest.mark.parametrize("consistency", ["bsp", "async"])
 @pytest.mark.parametrize("update_on", ["servers", "workers"])
-def test_groups_go_on_from_a_checkpoint(consistency: Any, update_on: Any, tmp_path: Path) -> None:
+def test_groups_resume_from_a_checkpoint(consistency: Any, update_on: Any, tmp_path: Path) -> None:
     """Also as other groups than before: slots that workers keep are those of the first of a group."""
     given: dict[str, Any] = {"optimizer": Adam(0.01), "checkpoints": CheckpointPlan(str(tmp_path), every_steps=4)}
     train(blobs(96), ParameterServer(consistency, update_on=update_on), 4, **given)

@@ -48,7 +48,7 @@ def alone() -> TrainedModel:
 
 @pytest.mark.long
 @GRIDS
-def test_buckets_do_not_show(replicas: int, stages: int, slices: int, alone: TrainedModel) -> None:
+def test_bucketing_does_not_change_the_result(replicas: int, stages: int, slices: int, alone: TrainedModel) -> None:
     workers = replicas * stages * slices
     assert_equal(train(ModelParallel(stages, slices, bucket_mb=SMALL), workers), alone)
     found = [
@@ -68,13 +68,13 @@ def test_buckets_do_not_show(replicas: int, stages: int, slices: int, alone: Tra
     ids=["chunks", "recompute", "asynchronous"],
 )
 @pytest.mark.parametrize("rows", [90, 9])
-def test_buckets_with_other_options(strategy: ModelParallel, rows: int) -> None:
+def test_bucketing_works_with_other_options(strategy: ModelParallel, rows: int) -> None:
     """With few rows some replicas have none of a minibatch."""
     settings: dict[str, Any] = {"table": blobs(rows), "training": {"clip": Training().clip}}
     assert_equal(train(strategy, 8, **settings), train(TreeAggregate(), 1, **settings))
 
 
-def test_buckets_of_asynchronous_stages_do_not_show() -> None:
+def test_bucketing_does_not_change_asynchronous_results() -> None:
     settings: dict[str, Any] = {"training": {"clip": Training().clip}}
     plain, overlapped = (
         train(ModelParallel(3, asynchronous=True, bucket_mb=mib), 6, **settings).params.tobytes() for mib in (0, SMALL)
@@ -83,7 +83,7 @@ def test_buckets_of_asynchronous_stages_do_not_show() -> None:
 
 
 @pytest.mark.parametrize(("stages", "slices"), [(1, 2), (2, 1)])
-def test_sums_begin_during_the_pass(stages: int, slices: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reduction_overlaps_the_backward_pass(stages: int, slices: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The first layer of a stage waits, in the last backward pass, until gradients of a later one have left."""
     sent, calls, send = threading.Event(), list[bool](), ReductionThread.send
 
@@ -104,7 +104,7 @@ def test_sums_begin_during_the_pass(stages: int, slices: int, monkeypatch: pytes
 
 
 @pytest.mark.parametrize("layer", [0, 2, 4])
-def test_an_exception_while_gradients_are_under_way_ends_all(layer: int) -> None:
+def test_exception_during_reduction_stops_all_ranks(layer: int) -> None:
     count = [0]
 
     def fall(ctx: nn.Ctx) -> None:
@@ -121,7 +121,7 @@ def test_an_exception_while_gradients_are_under_way_ends_all(layer: int) -> None
 
 @GRIDS
 @pytest.mark.parametrize("compressor", [TopK(1.0), RandomK(1.0)], ids=["gathered", "summed"])
-def test_a_compressor_without_loss(
+def test_lossless_compressor_does_not_change_the_result(
     replicas: int, stages: int, slices: int, compressor: Compressor, alone: TrainedModel
 ) -> None:
     strategy = ModelParallel(stages, slices, compressor=compressor)
@@ -184,7 +184,7 @@ def lost(model: TrainedModel, found: Memories, workers: int, folder: Path) -> Ar
 @pytest.mark.long
 @pytest.mark.parametrize("compressor", FEEDBACK)
 @pytest.mark.parametrize("grid", [(2, 1, 4), (1, 2, 4), (2, 2, 8)])  # stages, slices, workers
-def test_updates_and_what_is_owed_make_up_all_mean_gradients(
+def test_updates_plus_residuals_equal_the_mean_gradients(
     grid: tuple[int, int, int], compressor: Compressor, tmp_path: Path
 ) -> None:
     stages, slices, workers = grid
@@ -208,7 +208,7 @@ TOP, BIT = TopK(0.1), OneBit()
     ],
     ids=["stages", "slices to stages", "to allreduce", "from allreduce", "one replica"],
 )
-def test_other_grids_and_modes_owe_the_same(
+def test_residuals_survive_a_change_of_grid_or_strategy(
     first: tuple[Strategy, int], then: tuple[Strategy, int], tmp_path: Path
 ) -> None:
     folder = str(tmp_path / "checkpoints")
@@ -230,7 +230,7 @@ def test_other_grids_and_modes_owe_the_same(
     ],
     ids=["dgc", "top_k", "power_sgd", "threshold", "asynchronous"],
 )
-def test_a_relaunch_repeats_the_bits(
+def test_restart_is_bitwise_identical(
     strategy: ModelParallel, workers: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """After an error within an epoch, and after an end."""
@@ -254,7 +254,7 @@ def test_a_relaunch_repeats_the_bits(
 
 
 @pytest.mark.parametrize(("stages", "slices"), [(2, 1), (1, 2), (2, 2)])
-def test_an_update_that_is_skipped_is_skipped_by_all(stages: int, slices: int, tmp_path: Path) -> None:
+def test_all_ranks_skip_the_same_step(stages: int, slices: int, tmp_path: Path) -> None:
     """Once one worker has a gradient that is not finite, though the loss is. No other may send its own in vain."""
     errors, found = iter([0.0] * 3 + [np.nan]), Memories()
     net = nn.Sequential((nn.Dense(OUTPUTS), Shift(lambda: next(errors, 0.0)), Shift()))
@@ -265,7 +265,7 @@ def test_an_update_that_is_skipped_is_skipped_by_all(stages: int, slices: int, t
     np.testing.assert_allclose(of_layers, of_layers[[0, 0, 0]], atol=1e-12)
 
 
-def test_what_does_not_go_together(caplog: pytest.LogCaptureFixture) -> None:
+def test_incompatible_options_are_rejected(caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(ValueError, match=r"in one message after the pass, and bucket_mb = 4 in several .* Leave one"):
         ModelParallel(2, bucket_mb=4, compressor=TOP)
     with pytest.raises(ConfigError, match=r"training\.workers = 2 .* are one replica\. Take 4 workers, or leave"):
@@ -274,7 +274,7 @@ def test_what_does_not_go_together(caplog: pytest.LogCaptureFixture) -> None:
     assert "strategy.compressor: TopK(ratio=1.0" in caplog.text
 
 
-def test_what_compressors_remember_counts_as_memory() -> None:
+def test_memory_estimate_includes_compressor_state() -> None:
     """In each of two stages: weights, gradients, velocity, and of DGC two vectors more; outputs of one microbatch."""
     net = nn.Sequential((nn.Dense(1000), nn.Dense(1), nn.Dense(3)))
     needed = 8 * ((3 + 2) * 7 * 1000 + 16 * 1000)

@@ -81,7 +81,7 @@ def test_any_number_of_workers_equals_a_plain_loop(
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_an_empty_shard_takes_part(case: StrategyCase) -> None:
+def test_training_works_with_an_empty_shard(case: StrategyCase) -> None:
     table = blobs(7)
     model, single = train(case, table, 5), train(case, table, 1)
     assert 0 in model.data.train_counts
@@ -112,7 +112,7 @@ def test_accumulation_equals_one_big_batch(case: StrategyCase, tmp_path: Path) -
 
 @pytest.mark.long
 @pytest.mark.parametrize("case", CASES)
-def test_twice_the_same_bits(case: StrategyCase) -> None:
+def test_two_runs_are_bitwise_identical(case: StrategyCase) -> None:
     table = blobs(80)
     first, second = (train(case, table, 3, "float32") for _ in range(2))
     assert np.array_equal(first.params, second.params)
@@ -144,5 +144,5 @@ def test_pickles_and_compares(case: StrategyCase) -> None:
     assert pickle.loads(pickle.dumps(case.strategy)) == case.strategy
 
 
-def test_every_strategy_has_a_row() -> None:
+def test_every_strategy_is_in_the_catalogue() -> None:
     assert {type(c.strategy) for c in (*STRATEGIES, *RELAXED, *FREE)} == set(sparkdl.strategies.STRATEGIES.values())

@@ -56,20 +56,20 @@ def alone() -> TrainedModel:
 
 @pytest.mark.parametrize("strategy", [TreeAggregate(), AllReduce()], ids=["tree", "allreduce"])
 @pytest.mark.parametrize("workers", [1, 2, 3, 5, 11])
-def test_any_number_of_workers_gives_the_same_bits(strategy: Strategy, workers: int, alone: TrainedModel) -> None:
+def test_bitwise_identical_for_any_worker_count(strategy: Strategy, workers: int, alone: TrainedModel) -> None:
     """More workers than virtual ones are as many as those."""
     model = train(strategy, workers)
     assert_same_bits(model, alone)
     assert len(model.data.train_counts) == min(workers, VIRTUAL)
 
 
-def test_any_number_of_cores_gives_the_same_bits(alone: TrainedModel, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bitwise_identical_for_any_core_count(alone: TrainedModel, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OMP_NUM_THREADS", "3")
     assert_same_bits(train(AllReduce(), 2), alone)
 
 
 @pytest.mark.parametrize("virtual", [1, 3, 6])
-def test_any_number_of_virtual_workers(virtual: int) -> None:
+def test_any_virtual_worker_count_is_reproducible(virtual: int) -> None:
     """Also with rows that are mixed with others of the same virtual worker, and with several minibatches an update."""
     training = {"virtual_workers": virtual, "mixup": 0.4, "accumulate": 2}
     models = [train(s, n, training=training) for s, n in ((TreeAggregate(), 1), (AllReduce(), 2), (AllReduce(), 5))]
@@ -78,7 +78,7 @@ def test_any_number_of_virtual_workers(virtual: int) -> None:
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
-def test_the_result_is_that_of_a_fit_without_them(dtype: str) -> None:
+def test_result_equals_a_fit_without_virtual_workers(dtype: str) -> None:
     """Where neither random numbers nor statistics depend on who has which rows."""
     plain = train(TreeAggregate(), 1, mlp(), training={"dtype": dtype, "virtual_workers": None})
     model = train(AllReduce(), 3, mlp(), training={"dtype": dtype})
@@ -105,7 +105,7 @@ IMAGE_NET = nn.Sequential(
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("freeze", [(), ("conv2d_1/*", "dense_7/W")], ids=["all", "frozen"])
-def test_layers_that_take_the_rows_of_several_at_once(dtype: str, freeze: tuple[str, ...]) -> None:
+def test_batched_layers_are_batch_invariant(dtype: str, freeze: tuple[str, ...]) -> None:
     """The last minibatch has no rows for some virtual workers."""
     assert JointPass.pays(nn.Model(IMAGE_NET, nn.SoftmaxCrossEntropy(), (24,)), dtype) is enabled(dtype)
     table, training = blobs(100, width=24), {"epochs": 2, "dtype": dtype}
@@ -123,7 +123,7 @@ def test_layers_that_take_the_rows_of_several_at_once(dtype: str, freeze: tuple[
     ],
     ids=["dense", "fft"],
 )
-def test_rows_that_come_in_all_numbers(on: bool, net: nn.Layer) -> None:
+def test_uneven_row_counts_are_reproducible(on: bool, net: nn.Layer) -> None:
     """BLAS and Fourier transforms round a row in one way or another by how many there are."""
     if on:
         pytest.importorskip("numba")
@@ -134,7 +134,7 @@ def test_rows_that_come_in_all_numbers(on: bool, net: nn.Layer) -> None:
         assert_same_bits(model, models[0])
 
 
-def test_a_choice_by_timing_is_refused() -> None:
+def test_tuned_convolution_is_rejected() -> None:
     net = nn.Sequential(
         (nn.Reshape((4, 3, 2)), nn.Residual(nn.Conv2D(2, 3, algorithm="tuned")), nn.Flatten(), nn.Dense(3))
     )
@@ -155,7 +155,7 @@ class Interrupted(Callback):
             run.stop("interrupted")
 
 
-def test_a_run_goes_on_with_other_workers_to_the_same_bits(alone: TrainedModel, tmp_path: Path) -> None:
+def test_resume_with_another_worker_count_is_bitwise_identical(alone: TrainedModel, tmp_path: Path) -> None:
     plan = CheckpointPlan(str(tmp_path), every_steps=2)
     stopped = train(AllReduce(), 5, checkpoints=plan, callbacks=[Interrupted()])
     assert len(stopped.history) < 3
@@ -174,7 +174,7 @@ def test_a_run_goes_on_with_other_workers_to_the_same_bits(alone: TrainedModel, 
     ],
     ids=["gossip", "averaging", "parallel", "slices", "statistics", "compressed"],
 )
-def test_what_does_not_go_together_is_refused(strategy: Strategy, said: str) -> None:
+def test_incompatible_options_are_rejected(strategy: Strategy, said: str) -> None:
     with pytest.raises(ConfigError, match=rf"training\.virtual_workers .*{said}"):
         train(strategy, 2)
 
@@ -188,7 +188,7 @@ def in_halves(terms: list[Array]) -> Array:
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 7, 8, 13])
-def test_a_tree_sum_does_not_depend_on_who_adds_what(count: int) -> None:
+def test_tree_sum_is_independent_of_partition_and_order(count: int) -> None:
     rng = np.random.default_rng(count)
     terms = [rng.standard_normal(50).astype(np.float32) * 10.0 ** rng.integers(-3, 4) for _ in range(count)]
     expected = in_halves(terms)

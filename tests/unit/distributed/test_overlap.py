@@ -75,7 +75,7 @@ def expected(layout: nn.Layout) -> nn.Array:
     return 2.0 * (np.arange(layout.size + TAIL) + 1)
 
 
-def test_cuts_lie_at_parameters_and_buckets_are_no_larger_than_they_must_be() -> None:
+def test_buckets_are_minimal_and_aligned_to_parameters() -> None:
     for case, itemsize, bucket_bytes in product(LAYERS, (4, 8), SIZES):
         layout = nn.Layout(case.layer.specs(case.in_shape))
         bounds = bucket_bounds(layout.trainable_segments, itemsize, bucket_bytes)
@@ -92,9 +92,7 @@ def test_cuts_lie_at_parameters_and_buckets_are_no_larger_than_they_must_be() ->
 
 @pytest.mark.parametrize("bucket_bytes", SIZES)
 @pytest.mark.parametrize("order", [*range(6), "forward", "backward"])
-def test_every_entry_leaves_once_and_complete_in_whatever_order_layers_report(
-    bucket_bytes: int, order: int | str
-) -> None:
+def test_each_gradient_is_sent_once_in_any_layer_order(bucket_bytes: int, order: int | str) -> None:
     buckets, vec, reductions = buckets_over(LAYOUT, bucket_bytes)
     paths = list(LEAVES)
     if isinstance(order, int):
@@ -116,7 +114,7 @@ def test_every_entry_leaves_once_and_complete_in_whatever_order_layers_report(
 
 
 @pytest.mark.parametrize("bucket_bytes", SIZES)
-def test_the_order_of_messages_is_that_of_a_rank_without_rows(bucket_bytes: int) -> None:
+def test_message_order_matches_a_rank_without_rows(bucket_bytes: int) -> None:
     """One calls `ready` from its layers, another from the whole net, a third has an empty minibatch and never does."""
     sent = []
     for paths in (LEAVES[::-1], LEAVES, [""], []):
@@ -132,7 +130,7 @@ def test_the_order_of_messages_is_that_of_a_rank_without_rows(bucket_bytes: int)
     assert sent == [[*spans, "rest"]] * 4
 
 
-def test_buckets_leave_before_the_pass_has_ended() -> None:
+def test_buckets_are_sent_during_the_backward_pass() -> None:
     buckets, _, reductions = buckets_over(LAYOUT, 100)
     last = max(LAYOUT.trainable_segments, key=lambda s: s.start).name.rpartition("/")[0]
     buckets.ready(last)
@@ -143,7 +141,7 @@ def test_buckets_leave_before_the_pass_has_ended() -> None:
 
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("bucket_bytes", [1, 60])
-def test_a_backward_pass_through_every_layer(case: LayerCase, bucket_bytes: int) -> None:
+def test_every_layer_reports_its_gradients(case: LayerCase, bucket_bytes: int) -> None:
     """Leaves, the whole net being one (path ""), and containers of any depth: twice what the plain pass adds up."""
     layout = nn.Layout(case.layer.specs(case.in_shape))
     buckets, vec, reductions = buckets_over(layout, bucket_bytes)
@@ -179,7 +177,7 @@ class TestCourier:
 
     @pytest.mark.parametrize("size", [2, 3, 5])
     @pytest.mark.parametrize("bucket_bytes", SIZES)
-    def test_ranks_that_report_differently_add_up_the_same(self, size: int, bucket_bytes: int) -> None:
+    def test_ranks_agree_despite_different_report_orders(self, size: int, bucket_bytes: int) -> None:
         with group("inproc", size, operation_timeout_s=10) as transports:
 
             def work(rank: int) -> nn.Array:
@@ -200,7 +198,7 @@ class TestCourier:
             for vec in on_ranks(size, work):
                 np.testing.assert_array_equal(vec, size * (size + 1) / 2 * np.arange(vec.size))
 
-    def test_a_failure_while_a_bucket_is_under_way_ends_at_once_and_is_told(self) -> None:
+    def test_failure_interrupts_a_running_reduction(self) -> None:
         with group("inproc", 2, operation_timeout_s=60) as transports:
             couriers = [
                 ReductionThread(partial(allreduce, t, op="sum", algorithm="ring"), t.interrupt) for t in transports
@@ -219,7 +217,7 @@ class TestCourier:
             assert "the step failed while its gradients were under way" in str(told)
             couriers[1].close()
 
-    def test_one_that_has_delivered_everything_leaves_the_transport_alone(self) -> None:
+    def test_clean_close_does_not_interrupt_the_transport(self) -> None:
         with group("inproc", 2) as transports:
 
             def work(rank: int) -> None:
@@ -232,7 +230,7 @@ class TestCourier:
 
             on_ranks(2, work)
 
-    def test_an_error_of_the_reduction_reaches_whoever_waits(self) -> None:
+    def test_reduction_error_reaches_the_caller(self) -> None:
         def reduce(vec: nn.Array) -> None:
             raise OSError("cut off")
 

@@ -6,9 +6,9 @@ import re
 from pathlib import Path
 
 import pytest
-import tomllib
 
 from sparkdl.config import from_dict
+from sparkdl.versions import tomllib
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGES = [ROOT / name for name in ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md")]

@@ -30,13 +30,13 @@ def dense(*units: int) -> list[Any]:
     return [{"kind": "dense", "units": n} for n in units]
 
 
-def test_stages_with_little_to_do_take_few_microbatches() -> None:
+def test_light_stages_use_few_microbatches() -> None:
     """Each costs time, and what waits for the others is short."""
     assert count(dense(8, 8, 8, 2), ModelParallel(2)) == 1
     assert count(dense(8, 8, 8, 2), ModelParallel(2, microbatches=5)) == 5
 
 
-def test_stages_with_much_to_do_take_more() -> None:
+def test_heavy_stages_use_more_microbatches() -> None:
     """Here 512 positions share the weights of each layer, so that these are read in no time."""
     shared = [{"kind": "reshape", "shape": [512, 1]}, *dense(256, 256, 256, 256), "flatten", *dense(2)]
     assert count(shared, ModelParallel(2)) == 8
@@ -50,7 +50,7 @@ def test_one_large_layer_leaves_little_to_overlap() -> None:
     assert count([begin, *dense(256, 256, 256, 1), *end], ModelParallel(2)) == 8
 
 
-def test_little_memory_takes_small_ones() -> None:
+def test_memory_limit_shrinks_microbatches() -> None:
     """Activations of a whole minibatch, 256 x 2048 numbers, do not fit; those of 8 rows do."""
     strategy = ModelParallel(2)
     layers = dense(1, 2048, 1, 2)
@@ -63,6 +63,6 @@ def test_accumulated_minibatches_are_cut_one_by_one() -> None:
 
 
 @pytest.mark.parametrize("stages", [2, 3])
-def test_asynchronous_stages_take_one_each(stages: int) -> None:
+def test_asynchronous_pipeline_uses_one_microbatch_per_stage(stages: int) -> None:
     """So that no stage is more than one update late."""
     assert count(dense(8, 8, 8, 2), ModelParallel(stages, asynchronous=True)) == stages

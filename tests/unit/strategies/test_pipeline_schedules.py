@@ -46,7 +46,7 @@ def played(name: str, stages: int, microbatches: int, chunks: int, message: floa
 @pytest.mark.parametrize("name", PIPELINE_SCHEDULES)
 @pytest.mark.parametrize("chunks", [1, 2, 3])
 @pytest.mark.parametrize(("stages", "microbatches"), SIZES)
-def test_idle_shares_are_those_of_the_formula(name: str, stages: int, microbatches: int, chunks: int) -> None:
+def test_idle_share_matches_the_formula(name: str, stages: int, microbatches: int, chunks: int) -> None:
     seconds = played(name, stages, microbatches, chunks)
     if chunks == 1 or microbatches % stages == 0:
         assert seconds == pytest.approx(3.0 * (microbatches + (stages - 1) / chunks))
@@ -55,7 +55,7 @@ def test_idle_shares_are_those_of_the_formula(name: str, stages: int, microbatch
 
 @pytest.mark.parametrize("name", PIPELINE_SCHEDULES)
 @pytest.mark.parametrize("stages", [2, 3, 4])
-def test_messages_travel_while_stages_compute(name: str, stages: int) -> None:
+def test_communication_overlaps_computation(name: str, stages: int) -> None:
     """Only those that fill and empty the pipeline are waited for."""
     assert played(name, stages, 16, 1, message=0.5) == pytest.approx(3.0 * 16 + (stages - 1) * (3.0 + 2 * 0.5))
 
@@ -63,7 +63,7 @@ def test_messages_travel_while_stages_compute(name: str, stages: int) -> None:
 @pytest.mark.parametrize("name", PIPELINE_SCHEDULES)
 @pytest.mark.parametrize("chunks", [1, 2])
 @pytest.mark.parametrize(("stages", "microbatches"), SIZES)
-def test_every_pass_once_and_in_order(name: str, stages: int, microbatches: int, chunks: int) -> None:
+def test_every_pass_runs_once_in_order(name: str, stages: int, microbatches: int, chunks: int) -> None:
     """All stages have one order, so messages arrive as they are expected."""
     orders = [PIPELINE_SCHEDULES[name](stage, stages, microbatches, chunks) for stage in range(stages)]
     for stage, order in enumerate(orders):
@@ -80,7 +80,7 @@ def test_every_pass_once_and_in_order(name: str, stages: int, microbatches: int,
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_no_cut_is_better(seed: int) -> None:
+def test_balanced_cuts_are_optimal(seed: int) -> None:
     rng = np.random.default_rng(seed)
     n, stages = int(rng.integers(1, 8)), int(rng.integers(1, 5))
     loads, sent = rng.integers(1, 9, n).astype(float).tolist(), rng.integers(0, 4, n + 1).astype(float).tolist()
@@ -105,7 +105,7 @@ def test_no_cut_is_better(seed: int) -> None:
 
 
 @pytest.mark.parametrize("sizes", [(1, 1, 1), (3, 2, 1), (2, 3, 4)])
-def test_ranks_and_places(sizes: tuple[int, int, int]) -> None:
+def test_grid_coordinates_round_trip(sizes: tuple[int, int, int]) -> None:
     grid = Grid(*sizes)
     places = [grid.place(rank) for rank in range(grid.size)]
     assert [tuple(place) for place in places] == list(itertools.product(*map(range, sizes)))  # slices change fastest

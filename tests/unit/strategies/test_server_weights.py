@@ -40,7 +40,7 @@ def _shard(kind: Any, workers: int, **settings: Any) -> Any:
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
-def test_a_clock_is_the_weighted_mean_whatever_comes_first(order: tuple[int, ...]) -> None:
+def test_clock_is_the_weighted_mean_in_any_arrival_order(order: tuple[int, ...]) -> None:
     shard, values, weights = whole(3), (1e16, 1.0, -1e16), (1.0, 2.0, 1.0)
     for n, worker in enumerate(order):
         assert shard.progress == 0
@@ -50,7 +50,7 @@ def test_a_clock_is_the_weighted_mean_whatever_comes_first(order: tuple[int, ...
     assert shard.part.buffers[0] == shard.part.params[0]
 
 
-def test_what_comes_early_waits_for_its_clock() -> None:
+def test_early_push_waits_for_its_clock() -> None:
     shard = whole(2)
     shard.push(pushed(0, 0, 1.0))
     shard.push(pushed(0, 1, 10.0))
@@ -75,7 +75,7 @@ def test_the_first_n_close_a_clock_and_the_others_are_dropped() -> None:
     assert shard.part.params[0] == pytest.approx(5 / 3 + 5)
 
 
-def test_the_weight_of_a_clock_is_known_once_all_that_count_have_told_theirs() -> None:
+def test_clock_weight_is_known_once_the_quorum_reports() -> None:
     shard = whole(3, quorum=2)
     shard.expect(2, 0, 5.0)
     assert shard.total(2, 0) is None
@@ -92,7 +92,7 @@ def test_the_weight_of_a_clock_is_known_once_all_that_count_have_told_theirs() -
 
 
 @pytest.mark.parametrize("first", [0, 1])
-def test_slices_of_one_gradient_are_clipped_by_the_norm_of_all(first: int) -> None:
+def test_shards_are_clipped_by_the_global_norm(first: int) -> None:
     """A gradient (3, 4) on two servers, of which one is a clock behind the other."""
     servers = [whole(1, clip=Clip(norm=1.0), servers=2) for _ in range(2)]
     for k in (first, 1 - first):
@@ -104,7 +104,7 @@ def test_slices_of_one_gradient_are_clipped_by_the_norm_of_all(first: int) -> No
     np.testing.assert_allclose([shard.part.params[0] for shard in servers], [0.6, 0.8], rtol=1e-15)
 
 
-def test_losses_are_those_of_the_clocks_asked_for_however_late() -> None:
+def test_late_observer_gets_the_losses_of_its_clock() -> None:
     shard = whole(2)
     shard.push(pushed(0, 0, 1.0, loss=1.0))
     assert shard.losses_until(1).tolist() == [0.0, 0.0]  # not closed yet
@@ -117,7 +117,7 @@ def test_losses_are_those_of_the_clocks_asked_for_however_late() -> None:
     assert shard.losses_until(7).tolist() == [3.0, 1.0]
 
 
-def test_losses_of_long_ago_are_forgotten() -> None:
+def test_loss_history_is_bounded() -> None:
     shard = whole(1)
     for clock in range(REMEMBERED + 10):
         shard.push(pushed(0, clock, 0.0, loss=1.0))
@@ -136,7 +136,7 @@ def test_a_push_delivered_twice_counts_once() -> None:
     assert shard.part.params[0] == 2.0
 
 
-def test_without_weight_nothing_changes_but_the_clock() -> None:
+def test_zero_weight_push_only_advances_the_clock() -> None:
     shard = whole(2)
     for worker in (0, 1):
         shard.push(pushed(worker, 0, 5.0, weight=0.0))
@@ -146,7 +146,7 @@ def test_without_weight_nothing_changes_but_the_clock() -> None:
 @pytest.mark.parametrize(
     ("damping", "factors"), [("none", [1, 1, 1]), ("workers", [1 / 3] * 3), ("staleness", [1, 1 / 2, 1 / 3])]
 )
-def test_damping(damping: Any, factors: list[float]) -> None:
+def test_damping_scales_stale_pushes(damping: Any, factors: list[float]) -> None:
     """All read at once; the second to push is stale by one update, the third by two."""
     shard = arriving(3, damping=damping)
     for worker in range(3):
@@ -169,7 +169,7 @@ def test_a_bounded_read_waits_for_the_slowest() -> None:
 
 
 @pytest.mark.parametrize("tau", [0, 1, 2, 4, 8])
-def test_gradients_that_come_late_are_stable_up_to_the_limit(tau: int) -> None:
+def test_stale_gradients_are_stable_up_to_the_limit(tau: int) -> None:
     """w <- w - eta h w(t - tau) on a quadratic of curvature h: stable iff eta h < 2 sin(pi / (2 (2 tau + 1)))."""
     limit = 2 * math.sin(math.pi / (2 * (2 * tau + 1)))
     assert round(limit, 3) == {0: 2.0, 1: 1.0, 2: 0.618, 4: 0.347, 8: 0.185}[tau]
@@ -187,7 +187,7 @@ def test_gradients_that_come_late_are_stable_up_to_the_limit(tau: int) -> None:
         assert shard.figures.stalest == tau
 
 
-def test_reads_do_not_change_after_they_were_given() -> None:
+def test_pulled_weights_are_snapshots() -> None:
     shard = arriving(1, damping="none")
     first = shard.read(0, 0)
     assert first is shard.read(0, 0)

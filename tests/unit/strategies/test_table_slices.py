@@ -56,7 +56,7 @@ def test_only_rows_that_were_sent_change() -> None:
 
 
 @pytest.mark.parametrize("numbers", [[2, 1], [1, 1], [-1, 2], [3, 5]], ids=str)
-def test_rows_that_are_not_here_are_refused(numbers: list[int]) -> None:
+def test_foreign_rows_are_rejected(numbers: list[int]) -> None:
     with group("inproc", 2) as (client, server):
         asked = np.array(numbers)
         sent = [client.isend(1, TAG, each) for each in (Request(RequestKind.ROWS, nbytes=16).array(), asked)]
@@ -65,7 +65,7 @@ def test_rows_that_are_not_here_are_refused(numbers: list[int]) -> None:
         assert len(sent) == 2
 
 
-def test_no_more_rows_are_received_than_there_are() -> None:
+def test_oversized_row_request_is_rejected() -> None:
     with group("inproc", 2) as (client, server):
         client.isend(1, TAG, Request(RequestKind.ROWS, nbytes=1 << 40).array())
         with pytest.raises(CommError, match="names rows in 1099511627776 bytes"):

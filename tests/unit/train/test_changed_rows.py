@@ -87,7 +87,7 @@ def restored(folder: Path) -> Run:
     return run
 
 
-def test_a_checkpoint_has_the_rows_that_changed_and_gives_back_all(tmp_path: Path) -> None:
+def test_incremental_checkpoint_restores_the_full_state(tmp_path: Path) -> None:
     run, saved, rng = begun(), kept(tmp_path, keep_last=99), np.random.default_rng(0)
     found, bases = dict[int, dict[str, bytes]](), dict[int, str | None]()
     for _ in range(12):
@@ -105,7 +105,7 @@ def test_a_checkpoint_has_the_rows_that_changed_and_gives_back_all(tmp_path: Pat
     assert sizes[4] < sizes[6] < sizes[2] / 4
 
 
-def test_rows_that_are_not_known_make_a_whole_checkpoint(tmp_path: Path) -> None:
+def test_unknown_dirty_rows_force_a_full_checkpoint(tmp_path: Path) -> None:
     run, saved, rng = begun(), kept(tmp_path, keep_last=9), np.random.default_rng(0)
     for rows in ((), None, ()):
         advance(run, 1, rng)
@@ -131,7 +131,7 @@ def test_best_weights_are_written_when_they_have_changed(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("damage", ["flipped", "gone"])
-def test_a_damaged_base_leaves_the_whole_one_before(
+def test_corrupt_base_falls_back_to_the_previous_full_checkpoint(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, damage: str
 ) -> None:
     """With keep_last = 2 there are always two whole states."""
@@ -155,7 +155,7 @@ def test_a_damaged_base_leaves_the_whole_one_before(
     assert f"step-{whole[-1]:08d}, which cannot be used: " in caplog.text
 
 
-def test_an_older_version_is_told_where_it_cannot_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_older_release_rejects_incremental_checkpoints(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run, saved = begun(), kept(tmp_path)
     monkeypatch.setattr(checkpoint_files, "FORMAT_VERSION", 1)
     saved.save(run)
@@ -274,7 +274,9 @@ def fit(strategy: Strategy, layers: Any = NET, data: Any = None, **more: Any) ->
         "groups",
     ],
 )
-def test_a_fit_goes_on_from_changed_rows_with_the_same_bits(strategy: Strategy, says: bool, tmp_path: Path) -> None:
+def test_resume_from_incremental_checkpoint_is_bitwise_identical(
+    strategy: Strategy, says: bool, tmp_path: Path
+) -> None:
     """says: whether the mode says which rows it has changed."""
     plan = CheckpointPlan(str(tmp_path), every_steps=4, keep_last=99)
     fit(strategy, checkpoints=plan, callbacks=[Stops(30)])
@@ -292,7 +294,7 @@ def test_a_fit_goes_on_from_changed_rows_with_the_same_bits(strategy: Strategy, 
     [AllReduce(), ModelAveraging(7), ParameterServer("bsp", servers=2)],
     ids=["allreduce", "averaging", "servers"],
 )
-def test_workers_report_what_has_changed(
+def test_workers_report_only_modified_rows(
     strategy: Strategy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The first state of each launch is whole. The result is that of whole states, though a worker fails.

@@ -64,9 +64,7 @@ def fit(rows: pa.Table, optimizer: Optimizer, strategy: Strategy | None = None, 
 @pytest.mark.parametrize(
     "optimizer", [SGD(0.05), pytest.param(AdaGrad(0.05), marks=pytest.mark.long)], ids=["sgd", "adagrad"]
 )
-def test_weights_are_those_of_whole_updates(
-    rows: pa.Table, optimizer: Optimizer, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_sparse_sgd_equals_dense_sgd(rows: pa.Table, optimizer: Optimizer, monkeypatch: pytest.MonkeyPatch) -> None:
     strategies = (TreeAggregate(), AllReduce(), AllReduce(shard_tables=True), ParameterServer("bsp"))
     found = [fit(rows, optimizer, strategy, n) for strategy in strategies for n in (1, 3)]
     monkeypatch.setattr(tables, "SHARE", 2.0)
@@ -89,7 +87,7 @@ def test_weights_are_those_of_whole_updates(
     ],
     ids=["keep", "average", "reset", "post-local", "post-local-reset"],
 )
-def test_rounds_average_what_has_changed(
+def test_rounds_average_modified_rows(
     rows: pa.Table, settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """The same weights as with whole tables, also after a stop in the middle of a round."""
@@ -132,7 +130,7 @@ class Changes(Callback):
         self.before = now
 
 
-def test_rows_that_nobody_looks_up_stay(rows: pa.Table) -> None:
+def test_unused_rows_do_not_change(rows: pa.Table) -> None:
     """Momentum of Adam, and its decay, would move every row that it has ever seen."""
     changes = Changes()
     training = Training(epochs=2, batch_size=50, dashboard=False)
@@ -170,7 +168,7 @@ def test_workers_may_have_no_row_of_a_minibatch(rows: pa.Table, strategy: Strate
     np.testing.assert_allclose(fit(rows, SGD(0.05), strategy, 4, training=training)[0].params, alone, atol=1e-12)
 
 
-def test_a_fit_goes_on_with_the_same_bits(rows: pa.Table, tmp_path: Path) -> None:
+def test_resume_is_bitwise_identical(rows: pa.Table, tmp_path: Path) -> None:
     def trained(epochs: int, folder: str) -> Any:
         training = Training(epochs=epochs, batch_size=50, dashboard=False)
         return fit(rows, Adam(), training=training, checkpoints=sparkdl.CheckpointPlan(str(tmp_path / folder)))[0]
@@ -180,7 +178,7 @@ def test_a_fit_goes_on_with_the_same_bits(rows: pa.Table, tmp_path: Path) -> Non
     assert np.array_equal(trained(2, "halves").params, whole.params)
 
 
-def test_spread_tables_clip_evaluate_and_go_on_like_whole_ones(rows: pa.Table, tmp_path: Path) -> None:
+def test_sharded_tables_clip_evaluate_and_resume_like_replicated_tables(rows: pa.Table, tmp_path: Path) -> None:
     """Three workers with parts of the tables, then two with all of them, and one worker from the start."""
 
     def trained(epochs: int, strategy: Strategy, workers: int, folder: str) -> Any:
@@ -197,7 +195,7 @@ def test_spread_tables_clip_evaluate_and_go_on_like_whole_ones(rows: pa.Table, t
         np.testing.assert_allclose(found.history[name], expected.history[name], rtol=1e-9)
 
 
-def test_spread_tables_outlast_a_worker_that_fails(rows: pa.Table, caplog: pytest.LogCaptureFixture) -> None:
+def test_sharded_tables_survive_a_worker_failure(rows: pa.Table, caplog: pytest.LogCaptureFixture) -> None:
     count = [0]
 
     def fall(ctx: Ctx) -> None:
@@ -249,7 +247,7 @@ def test_servers_update_the_rows_that_they_are_sent(
     np.testing.assert_allclose(found.history["val_loss"], expected.history["val_loss"], rtol=1e-9)
 
 
-def test_servers_get_and_send_few_rows_of_large_tables(rows: pa.Table, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_servers_transfer_only_the_rows_in_use(rows: pa.Table, monkeypatch: pytest.MonkeyPatch) -> None:
     """At most the vector of each sample's shop, and that of row 0, among a thousand."""
     net = Sequential([Dense(2)])
     training = Training(epochs=1, batch_size=30, dtype="float64", dashboard=False)
@@ -266,7 +264,7 @@ def test_servers_get_and_send_few_rows_of_large_tables(rows: pa.Table, monkeypat
     assert found[True] < found[False] / 10
 
 
-def test_only_tables_can_be_spread(caplog: pytest.LogCaptureFixture) -> None:
+def test_shard_tables_requires_sparse_embeddings(caplog: pytest.LogCaptureFixture) -> None:
     """Whether there are large ones may depend on the day's data, which must not end a nightly job."""
     table, spread = pa.table({"x": [0.0, 1.0] * 20, "y": [0, 1] * 20}), AllReduce(shard_tables=True)
     models = [sparkdl.fit(table, "mlp", DataSpec(("x",), "y"), strategy=s, workers=2) for s in (spread, AllReduce())]
@@ -286,7 +284,7 @@ def id_net(size: int, dim: int) -> Sequential:
     return Sequential([Embedding(size, dim), Flatten(), Dense(2)])
 
 
-def test_parts_of_several_workers_add_up() -> None:
+def test_sparse_partial_results_add_up() -> None:
     model = embedding()
     known = LargeTables.of(model, rows=100)
     assert known is not None
@@ -306,14 +304,14 @@ def test_parts_of_several_workers_add_up() -> None:
 
 
 @pytest.mark.parametrize("wrong", [-1.0, 1000.0, 2.5, np.nan])
-def test_what_is_no_index_is_named(wrong: float) -> None:
+def test_invalid_index_is_reported(wrong: float) -> None:
     known = LargeTables.of(embedding(), rows=100)
     assert known is not None
     with pytest.raises(ValueError, match=rf"embedding_0/E has rows 0\.\.999; got index {wrong:g}"):
         known.rows([np.array([[1.0, 2.0], [3.0, wrong]])])
 
 
-def test_tables_are_treated_apart_only_where_that_pays(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_large_tables_are_updated_sparsely(monkeypatch: pytest.MonkeyPatch) -> None:
     model = embedding()
     assert LargeTables.of(model, rows=125) is not None
     assert LargeTables.of(model, rows=126) is None  # 252 lookups in 1,000 rows
@@ -324,13 +322,13 @@ def test_tables_are_treated_apart_only_where_that_pays(monkeypatch: pytest.Monke
     assert LargeTables.of(model, rows=10) is None
 
 
-def test_an_index_that_is_too_large_ends_the_fit_with_its_name() -> None:
+def test_out_of_range_index_error_names_the_table() -> None:
     data = pa.table({"ids": [[1, 2]] * 50 + [[1, 1000]], "y": [0, 1, 0] * 17})
     with pytest.raises(ValueError, match=r"embedding_0/E has rows 0\.\.999; got index 1000"):
         sparkdl.fit(data, id_net(1000, 4), DataSpec(("ids",), "y"), workers=1, training=Training(batch_size=10))
 
 
-def test_every_network_for_tables_can_have_large_ones() -> None:
+def test_every_tabular_network_supports_sparse_updates() -> None:
     shape = Inputs([Input("n"), Input("city", size=5000)])
     for name in ("wide_deep", "deepfm", "dcn_v2", "dlrm"):
         found = LargeTables.of(Model(ZOO[name](shape, 2), SoftmaxCrossEntropy(), shape), rows=100)
