@@ -1,21 +1,38 @@
-"""What reads and writes files, by their paths."""
+"""Selection of the file system for a user's path, taking the active Spark session into account."""
 
 from __future__ import annotations
 
-from pyspark.errors import PySparkException
-from pyspark.sql import SparkSession
+import os
+import sys
+from contextlib import suppress
 
 from sparkdl.storage.files import Files, LocalFiles
+from sparkdl.storage.filesystems import is_remote, open_files
 
-__all__ = ["files_at"]
+__all__ = ["files_at", "locate"]
 
 
 def files_at(path: str) -> Files:
-    """What reads and writes this path: plain files, or Hadoop's file systems where a Spark session is active."""
+    """Return the `Files` implementation for a path, using the active Spark session's settings if there is one."""
+    if sys.modules.get("pyspark.sql") is None:
+        return open_files(path)
+    from pyspark.errors import PySparkException
+    from pyspark.sql import SparkSession
+
     try:
-        spark = SparkSession.active()  # in threads of the driver, too
+        spark = SparkSession.active()  # unlike getActiveSession, this also works in other driver threads
     except PySparkException:
-        return LocalFiles()
+        return open_files(path)
     from sparkdl.backends.spark.hadoop_fs import files_for
 
     return files_for(path, spark)
+
+
+def locate(path: str) -> str:
+    """Resolve a path for reading: on Spark's default file system if it exists there, otherwise on the local disk."""
+    if is_remote(path) or not os.path.exists(path) or isinstance(files := files_at(path), LocalFiles):
+        return path
+    with suppress(OSError):  # for example, no permission to read the same path on HDFS
+        if files.exists(path):
+            return path
+    return f"file://{os.path.abspath(path)}"

@@ -1,4 +1,4 @@
-"""Files on a disk or any store, and arrays in them."""
+"""File systems, locks and serialization for models, checkpoints and the registry."""
 
 from sparkdl.storage.files import Files, LocalFiles
 

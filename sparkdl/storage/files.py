@@ -1,11 +1,10 @@
-"""Files as training needs them: a few operations on paths, the same on a disk, HDFS or an object store.
-
-`LocalFiles` is the one for disks; `sparkdl.backends.spark.hadoop_fs` reaches all that Hadoop's file systems reach.
-"""
+"""The `Files` interface to disks, HDFS and object stores, and its implementation for local disks."""
 
 from __future__ import annotations
 
 import errno
+import functools
+import logging
 import os
 import re
 import secrets
@@ -13,75 +12,131 @@ import shutil
 import stat
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, SparkdlError
 
-__all__ = ["Files", "LocalFiles", "NoFileError", "aside"]
+__all__ = [
+    "FileInfo",
+    "Files",
+    "LocalFiles",
+    "NoFileError",
+    "PathExistsError",
+    "PathIsFolderError",
+    "PathNotFoundError",
+    "StorageError",
+    "aside",
+    "list_folder",
+    "to_local_path",
+    "warn_unsafe_locks",
+]
+
+log = logging.getLogger(__name__)
 
 
-class NoFileError(OSError):
-    """What lies at a path is a folder, a device or a pipe, not a file with an end."""
+class FileInfo(NamedTuple):
+    """An entry of a recursive listing: relative path, size in bytes and modification time since the Unix epoch."""
+
+    name: str
+    size: int
+    modified_ms: int
+
+
+class StorageError(SparkdlError, OSError):
+    """A file system operation failed."""
+
+
+class PathNotFoundError(StorageError, FileNotFoundError):
+    """A file or folder does not exist."""
+
+
+class PathExistsError(StorageError, FileExistsError):
+    """The destination of a write or rename already exists."""
+
+
+class PathIsFolderError(StorageError, IsADirectoryError):
+    """A file cannot be written because a folder has the same path."""
+
+
+class NoFileError(StorageError):
+    """A path refers to a folder, device or pipe instead of a regular file."""
 
 
 class Files(Protocol):
-    """Paths are text, parts joined by "/". What is absent raises FileNotFoundError, other failures OSError.
+    """Minimal file system interface for models, checkpoints and the registry.
 
-    Every error names the path.
+    Paths are strings with "/" as the separator. A missing path raises FileNotFoundError, and other failures raise
+    OSError. Every error includes the path.
     """
 
     def read_bytes(self, path: str) -> bytes:
-        """The whole file. Errors: NoFileError for anything but a file, at once."""
+        """Return the contents of the file at `path`. Raise an OSError if it is not a regular file."""
 
     def size(self, path: str) -> int:
-        """The bytes of the file. Errors: as `read_bytes`."""
+        """Return the size in bytes of the file at `path`. Raise an OSError if it is not a regular file."""
 
     def room(self, path: str) -> int:
-        """The bytes that may still be written there, as far as the store knows; the path need not exist yet."""
+        """Return the free space in bytes on the file system of `path`, which need not exist yet."""
 
     def create(self, path: str, data: bytes) -> bool:
-        """Write a small new file; False, and nothing written, where there is one: of two who try, one succeeds."""
+        """Create a small file exclusively, so that only one of several concurrent callers succeeds.
+
+        Args:
+            path: File to create. Missing parent folders are created too.
+            data: Contents of the file.
+
+        Returns:
+            True if this call created the file, False if it already existed.
+        """
 
     def write_bytes(self, path: str, data: bytes) -> None:
-        """Create or replace the file, its folders too where they are missing; a reader never sees half of it."""
+        """Atomically create or replace the file at `path`, creating missing parent folders."""
 
     def exists(self, path: str) -> bool:
-        """Whether there is a file or folder."""
+        """Return whether a file or folder exists at `path`."""
 
     def listdir(self, path: str) -> list[str]:
-        """Sorted names of the folder's entries."""
+        """Return the sorted names of the entries in the folder at `path`."""
 
     def mkdirs(self, path: str) -> None:
-        """Create the folder and those above it; fine if it is there."""
+        """Create the folder at `path` and its parents, unless they exist."""
 
     def delete(self, path: str) -> None:
-        """Remove a file, or a folder with all it holds; fine if there is none."""
+        """Delete a file, or a folder with its contents. Do nothing if `path` does not exist."""
 
     def rename(self, source: str, target: str) -> None:
-        """Move a file or folder to a place in an existing folder. Raises FileExistsError where the target exists."""
+        """Move a file or folder.
+
+        Args:
+            source: Path to move.
+            target: New path. Its parent folder must exist.
+
+        Raises:
+            FileExistsError: If `target` exists.
+        """
 
 
 class LocalFiles:
-    """Plain files; takes paths and file: URIs. Data is on the disk, not only in its cache, when a call returns."""
+    """`Files` implementation for local paths and `file:` URLs. `write_bytes` and `rename` sync to disk."""
 
     def read_bytes(self, path: str) -> bytes:
-        with open(_file(_local(path)), "rb") as f:
+        with open(_require_regular_file(to_local_path(path)), "rb") as f:
             return f.read()
 
     def size(self, path: str) -> int:
-        return os.stat(_file(_local(path))).st_size
+        return os.stat(_require_regular_file(to_local_path(path))).st_size
 
     def room(self, path: str) -> int:
-        place = os.path.abspath(_local(path))
-        while not os.path.exists(place):
-            place = os.path.dirname(place)
-        return shutil.disk_usage(place).free
+        ancestor = os.path.abspath(to_local_path(path))
+        while not os.path.exists(ancestor):
+            ancestor = os.path.dirname(ancestor)
+        return shutil.disk_usage(ancestor).free
 
     def create(self, path: str, data: bytes) -> bool:
-        target = _local(path)
+        target = to_local_path(path)
         os.makedirs(os.path.dirname(target) or ".", exist_ok=True)
         try:
-            with _named(target), open(target, "xb") as f:
+            with _add_path_to_errors(target), open(target, "xb") as f:
                 f.write(data)
         except FileExistsError:
             return False
@@ -92,12 +147,12 @@ class LocalFiles:
         return True
 
     def write_bytes(self, path: str, data: bytes) -> None:
-        target = _local(path)
+        target = to_local_path(path)
         folder = os.path.dirname(target) or "."
         os.makedirs(folder, exist_ok=True)
         temporary = aside(target)
         try:
-            with _named(target), open(temporary, "xb") as f:
+            with _add_path_to_errors(target), open(temporary, "xb") as f:
                 f.write(data)
                 f.flush()
                 os.fsync(f.fileno())
@@ -109,16 +164,16 @@ class LocalFiles:
         _sync_folder(folder)
 
     def exists(self, path: str) -> bool:
-        return os.path.exists(_local(path))
+        return os.path.exists(to_local_path(path))
 
     def listdir(self, path: str) -> list[str]:
-        return sorted(os.listdir(_local(path)))
+        return sorted(os.listdir(to_local_path(path)))
 
     def mkdirs(self, path: str) -> None:
-        os.makedirs(_local(path), exist_ok=True)
+        os.makedirs(to_local_path(path), exist_ok=True)
 
     def delete(self, path: str) -> None:
-        target = _local(path)
+        target = to_local_path(path)
         with suppress(FileNotFoundError):
             if os.path.isdir(target) and not os.path.islink(target):
                 shutil.rmtree(target)
@@ -127,31 +182,50 @@ class LocalFiles:
 
     def rename(self, source: str, target: str) -> None:
         if self.exists(target):
-            raise FileExistsError(f"Cannot rename {source}: {target} exists.")
-        os.rename(_local(source), _local(target))
-        _sync_folder(os.path.dirname(_local(target)) or ".")
+            raise PathExistsError(f"Cannot rename {source}: {target} exists.")
+        os.rename(to_local_path(source), to_local_path(target))
+        _sync_folder(os.path.dirname(to_local_path(target)) or ".")
+
+
+def list_folder(files: Files, path: str) -> list[str]:
+    """Return the sorted names in a folder, or an empty list if the folder does not exist."""
+    try:
+        return files.listdir(path)
+    except FileNotFoundError:
+        return []
+
+
+@functools.cache
+def warn_unsafe_locks(root: str, fix: str) -> None:
+    """Warn, once per file system, that files cannot be created exclusively there."""
+    log.warning(
+        "Conditional writes are not available on %s, so two jobs that start together may both get a lock. %s, or make "
+        "sure that only one job runs at a time.",
+        root,
+        fix,
+    )
 
 
 def aside(path: str) -> str:
-    """A hidden path beside this one that nobody else uses."""
+    """Return a unique hidden path in the same folder as `path`, for a temporary file."""
     folder, slash, name = path.rstrip("/").rpartition("/")
     return f"{folder}{slash}.{name}.{secrets.token_hex(4)}"
 
 
-def _file(path: str) -> str:
-    """The path, if a file lies there: a pipe would keep its reader waiting, and a device has no end."""
+def _require_regular_file(path: str) -> str:
+    """Return `path` if it is a regular file. Reading a pipe or device could block forever."""
     try:
         if stat.S_ISREG(os.stat(path).st_mode):
             return path
     except OSError as e:
         if e.errno != errno.ELOOP:
             raise
-    raise NoFileError(errno.EINVAL, "is no file, but a folder, a device, a pipe or a link to itself", path)
+    raise NoFileError(errno.EINVAL, "The path is a folder, device, pipe or circular link, not a regular file", path)
 
 
 @contextmanager
-def _named(path: str) -> Iterator[None]:
-    """A write that fails says where: the system's own error for a full disk does not."""
+def _add_path_to_errors(path: str) -> Iterator[None]:
+    """Add `path` to OS errors that lack a file name, such as "No space left on device"."""
     try:
         yield
     except OSError as e:
@@ -160,17 +234,17 @@ def _named(path: str) -> Iterator[None]:
         raise OSError(e.errno, e.strerror, path) from e
 
 
-def _local(path: str) -> str:
-    """The path without its file: prefix; like Hadoop, nothing is unquoted. Errors: ConfigError for other schemes."""
+def to_local_path(path: str) -> str:
+    """Strip a `file:` prefix without decoding percent signs, as Hadoop does. Reject other URL schemes."""
     if match := re.fullmatch(r"file:(?://[^/]*)?(/.*)", path, re.DOTALL):
         return match[1]
-    if match := re.match(r"(\w[\w+.-]*)://", path):
-        raise ConfigError(f"{path} is not on this machine's disk: {match[1]}: paths are read and written by Spark.")
+    if re.match(r"\w[\w+.-]*://", path):
+        raise ConfigError(f"{path} is not on this machine's disk. This operation requires a local path.")
     return path
 
 
 def _sync_folder(folder: str) -> None:
-    """Make a rename in this folder last."""
+    """Flush a folder's entries to disk, so that a rename survives a power failure."""
     handle = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(handle)

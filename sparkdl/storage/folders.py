@@ -1,4 +1,4 @@
-"""Folders of files that appear whole: a reader finds the old one or the new one, whenever their writer dies."""
+"""Crash-safe replacement of folders: readers see either the old or the new contents."""
 
 from __future__ import annotations
 
@@ -7,114 +7,146 @@ import posixpath
 import re
 import secrets
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 
-from sparkdl.storage.files import Files
+from sparkdl.errors import ConfigError
+from sparkdl.storage.files import Files, PathExistsError, list_folder
 from sparkdl.storage.lock import Lock
+from sparkdl.storage.object_store import ObjectFiles
 
 __all__ = ["publish_folder", "published", "replaced_folder"]
 
 log = logging.getLogger(__name__)
 
-PATIENCE_S = 600.0  # for another job that writes to the same path
+PATIENCE_S = 600.0  # how long to wait for another job that writes to the same path
 
 
 def publish_folder(
     files: Files, path: str, contents: Mapping[str, bytes], overwrite: bool = False, alone: bool = False
 ) -> None:
-    """Write a folder of files so that it appears whole: first aside, in the order given, then renamed.
+    """Write files to a temporary folder, then rename it to `path`.
 
-    An existing folder gives way only after the new one is complete. Between the two renames that this takes nothing is
-    at the path; `published` then finds the old folder beside it, and the next call removes what a dead one has left.
-    Where the store cannot rename a folder in one go, as object stores cannot, a reader must check what it finds: put
-    the file that tells sizes and checksums last. Two jobs that write to one path take turns, unless the caller knows
-    that it is `alone`.
+    An existing folder is replaced only once the new one is complete. If the writer crashes between the two renames,
+    `published` finds the old folder, and the next write cleans up. Object stores cannot rename atomically, so readers
+    must verify the contents there.
 
-    Errors: FileExistsError where the path exists and overwrite is off, ConfigError where another job keeps writing
-    there; nothing is left behind then.
+    Args:
+        files: File system of `path`.
+        path: Destination folder.
+        contents: File contents by name, written in order. Put the file that holds the checksums last.
+        overwrite: Whether to replace an existing folder.
+        alone: Skip locking, because the caller already has exclusive access.
+
+    Raises:
+        FileExistsError: If `path` exists and `overwrite` is false.
+        ConfigError: If another job holds the folder's lock for more than PATIENCE_S.
     """
     path = path.rstrip("/")
-    with nullcontext() if alone else Lock(files, _beside(path, "lock"), path, PATIENCE_S):
-        there = published(files, path, contents)
-        if not overwrite and (there != path or files.exists(path)):
-            raise FileExistsError(f"{path} exists. Choose another path, or allow it to be overwritten.")
-        if there == path:
-            _clean(files, path)  # first: there may be no room for all
-        with _draft(files, path) as draft:
-            files.mkdirs(draft)
+    with nullcontext() if alone else Lock(files, _hidden_sibling(path, "lock"), path, PATIENCE_S):
+        if isinstance(files, ObjectFiles) and _write_if_new(files, path, contents):
+            return
+        existing = published(files, path, contents)
+        if not overwrite and (existing != path or files.exists(path)):
+            raise PathExistsError(f"{path} exists. Choose another path, or enable overwrite.")
+        if existing == path:
+            _delete_leftovers(files, path)  # frees disk space before writing
+        with _stage_folder(files, path) as staging:
+            files.mkdirs(staging)
             for name, data in contents.items():
-                files.write_bytes(posixpath.join(draft, name), data)
+                files.write_bytes(posixpath.join(staging, name), data)
 
 
 @contextmanager
 def replaced_folder(files: Files, path: str) -> Iterator[str]:
-    """A place to write a folder to, which takes the place of whatever lies at path once the context ends without error.
+    """Yield a temporary path that replaces `path` if the context exits without an error.
 
-    Otherwise all stays as it was. Errors: ConfigError where another job writes there.
+    Raises:
+        ConfigError: If another job is writing to `path`.
     """
     path = path.rstrip("/")
-    with Lock(files, _beside(path, "lock"), path), _draft(files, path) as draft:
-        yield draft
+    with Lock(files, _hidden_sibling(path, "lock"), path), _stage_folder(files, path) as staging:
+        yield staging
 
 
 def published(files: Files, path: str, names: Collection[str]) -> str:
-    """Where the folder lies that was published at path and holds files of these names.
+    """Find the complete copy of a folder, which must contain the entries `names`.
 
-    That is the path itself, save where a writer died while it replaced the folder: then it is the old one, beside it.
+    This is `path` itself, unless a writer crashed while replacing it. Then it is the backup of the old folder.
     """
     path = path.rstrip("/")
-    if _holds(files, path, names):
+    if _contains(files, path, names):
         return path
-    for kind, left in _left(files, path):
-        if kind != "new" and _holds(files, left, names):
-            log.warning("the last job that wrote %s died; taking what was there before, %s", path, left)
-            return left
+    for kind, leftover in _list_leftovers(files, path):
+        if kind != "new" and _contains(files, leftover, names):
+            log.warning("The last write to %s was interrupted; using the previous contents in %s", path, leftover)
+            return leftover
     return path
 
 
 @contextmanager
-def _draft(files: Files, path: str) -> Iterator[str]:
-    """A place beside the path for what is to lie there, and what others have left removed."""
-    draft = _beside(path, f"new-{secrets.token_hex(4)}")
+def _stage_folder(files: Files, path: str) -> Iterator[str]:
+    """Yield a temporary path, move it to `path` on success, and delete leftovers of earlier writers."""
+    staging = _hidden_sibling(path, f"new-{secrets.token_hex(4)}")
     try:
-        yield draft
-        _swap(files, draft, path)
+        yield staging
+        _swap(files, staging, path)
     finally:
-        files.delete(draft)
-    _clean(files, path)
+        files.delete(staging)
+    _delete_leftovers(files, path)
 
 
-def _swap(files: Files, draft: str, path: str) -> None:
+def _write_if_new(files: ObjectFiles, path: str, contents: Mapping[str, bytes]) -> bool:
+    """Write a folder in place if there is nothing to replace, which avoids copying every object."""
+    parent, folder = posixpath.split(path)
+    siblings = list_folder(files, parent)
+    if folder in siblings or any(_match_leftover(folder, entry) for entry in siblings):
+        return False
+    try:
+        for name, data in contents.items():
+            files.write_bytes(posixpath.join(path, name), data)
+    except BaseException:
+        with suppress(OSError):
+            files.delete(path)
+        raise
+    return True
+
+
+def _match_leftover(name: str, entry: str) -> re.Match[str] | None:
+    return re.fullmatch(rf"\.{re.escape(name)}\.(?:(new|old)-)?[0-9a-f]{{8}}", entry)
+
+
+def _swap(files: Files, staging: str, path: str) -> None:
     if not files.exists(path):
-        files.rename(draft, path)
+        files.rename(staging, path)
         return
-    old = _beside(path, f"old-{secrets.token_hex(4)}")
+    old = _hidden_sibling(path, f"old-{secrets.token_hex(4)}")
     files.rename(path, old)
     try:
-        files.rename(draft, path)
+        files.rename(staging, path)
     except BaseException:
         files.rename(old, path)
         raise
 
 
-def _clean(files: Files, path: str) -> None:
-    for _, left in _left(files, path):
-        files.delete(left)
+def _delete_leftovers(files: Files, path: str) -> None:
+    for _, leftover in _list_leftovers(files, path):
+        files.delete(leftover)
 
 
-def _holds(files: Files, path: str, names: Collection[str]) -> bool:
-    """Whether there is a folder with entries of these names; of a name with folders in it the first counts."""
-    return files.exists(path) and {name.partition("/")[0] for name in names} <= set(files.listdir(path))
+def _contains(files: Files, path: str, names: Collection[str]) -> bool:
+    """Return whether a folder contains all `names`. Only the first component of a nested name is checked."""
+    return {name.partition("/")[0] for name in names} <= set(list_folder(files, path))
 
 
-def _left(files: Files, path: str) -> list[tuple[str | None, str]]:
-    """Folders beside the path on the way to it ("new") or from it ("old"); the first versions did not say which."""
+def _list_leftovers(files: Files, path: str) -> list[tuple[str | None, str]]:
+    """List the temporary siblings of `path` as (kind, path). The kind is "new", "old", or None for old releases."""
     folder, name = posixpath.split(path)
-    found = files.listdir(folder or ".") if files.exists(folder or ".") else []
-    matches = (re.fullmatch(rf"\.{re.escape(name)}\.(?:(new|old)-)?[0-9a-f]{{8}}", entry) for entry in found)
+    matches = (_match_leftover(name, entry) for entry in list_folder(files, folder or "."))
     return [(match[1], posixpath.join(folder, match[0])) for match in matches if match]
 
 
-def _beside(path: str, what: str) -> str:
+def _hidden_sibling(path: str, suffix: str) -> str:
     folder, name = posixpath.split(path)
-    return posixpath.join(folder, f".{name}.{what}")
+    if re.fullmatch(r"\w+://[^/]+", path):
+        raise ConfigError(f"Cannot replace the root of {path}. Use a folder inside it, such as {path}/output.")
+    return posixpath.join(folder, f".{name}.{suffix}")

@@ -1,4 +1,4 @@
-"""One job at a time: a file that says who is writing, on a disk or any store, and that outlives no job for long."""
+"""A lock file with a heartbeat, for mutual exclusion between jobs on any file system."""
 
 from __future__ import annotations
 
@@ -16,165 +16,190 @@ from datetime import datetime
 from types import TracebackType
 from typing import Any, NamedTuple
 
+from sparkdl._compat import check_format_version
 from sparkdl.errors import ConfigError
 from sparkdl.storage.files import Files
+from sparkdl.storage.object_store import ObjectFiles
 
 __all__ = ["Lock"]
 
 log = logging.getLogger(__name__)
 
-BEAT_S = 10.0  # between two signs of life
-LEASE_S = 35.0  # without a sign of life, after which an owner on another host is taken for dead
+FORMAT_VERSION = 1
+BEAT_S = 10.0  # heartbeat interval
+LEASE_S = 35.0  # a lock expires after this long without a heartbeat
 POLL_S = 0.25
 
 
 class Lock:
-    """A context in which this job alone writes to a place.
+    """Context manager that gives one job exclusive access to a resource.
 
-    The file `path` names its owner: process, host, user, since when. Where there is one already, its owner decides. One
-    that has ended on this host is replaced at once. One that lives is waited for, `patience_s` long. Of one on another
-    host only signs of life tell: a second file, `path.alive`, whose text changes every BEAT_S. No clocks are compared.
+    The lock file records its owner's process, host and user. A lock whose process has exited on this host is taken over
+    immediately. Any other lock expires once its heartbeat file, `path.alive`, has not changed for LEASE_S. Clocks of
+    different hosts are never compared.
 
-    A job that was frozen so long that another one took its place learns it from `lost`. owner: this job, as it is named
-    there: `user`, `host`, and a `token` of its own.
+    Args:
+        files: File system of the lock file.
+        path: Path of the lock file.
+        what: Description of the resource, for messages.
+        patience_s: How long to wait for a live owner to release the lock.
 
-    Errors: ConfigError naming the owner, where it lives on.
+    Attributes:
+        lost: Whether another job took over the lock, for example while this process was suspended.
+        owner: Contents of the lock file, including `user`, `host` and a unique `token`.
+
+    Raises:
+        ConfigError: On entry, if another job still holds the lock after `patience_s`.
     """
 
     def __init__(self, files: Files, path: str, what: str, patience_s: float = 0.0) -> None:
         self.files, self.path, self.what, self.patience_s = files, path, what, patience_s
         self.lost = False
-        self.owner = _owner() | {"place": path}
-        self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._live, name="sparkdl-lock", daemon=True)
+        self.owner = _describe_process() | {"place": path, "format_version": FORMAT_VERSION}
+        self._released = threading.Event()
+        self._thread = threading.Thread(target=self._send_heartbeats, name="sparkdl-lock", daemon=True)
 
     def __enter__(self) -> Lock:
-        give_up = time.monotonic() + self.patience_s
-        seen, since, alive = self._read(), time.monotonic(), False
-        while not self._created():
-            found, now = self._read(), time.monotonic()
-            if found != seen:
-                alive = found.owner == seen.owner  # it has given a sign of life
-                seen, since = found, now
-            runs = _runs(found.owner) and not _is_copy(found.owner, self.path)
-            if runs is False or now - since > LEASE_S:
-                log.warning("%s was in use by %s, which is gone; taking over", self.what, _name(found.owner))
-                if self._read() == found:
-                    self.files.delete(self.path)
-            elif (runs or alive) and now >= give_up:
+        deadline = time.monotonic() + self.patience_s
+        previous, changed_at, alive = None, time.monotonic(), False
+        while not self._try_create():
+            state, now = self._read_state(), time.monotonic()
+            if state.owner.get("token") == self.owner["token"]:
+                break  # the write succeeded, but its response was lost and the client retried
+            check_format_version(state.owner, FORMAT_VERSION, self.path, error=ConfigError)
+            if state != previous:
+                alive = previous is not None and state.owner == previous.owner  # only the heartbeat changed
+                previous, changed_at = state, now
+            running = _is_running(state.owner) and not _is_copy(state.owner, self.path)
+            if running is False or now - changed_at > LEASE_S:
+                self._remove_stale(state)
+            elif (running or alive) and now >= deadline:
                 raise ConfigError(
-                    f"{self.what} is in use by {_name(found.owner)}. Wait until it ends, or choose another place. "
-                    f"If it is known to be dead, delete {self.path}."
+                    f"{self.what} is in use by {_format_owner(state.owner)}. Wait for that job to finish, or use "
+                    f"another path. If the job is no longer running, delete {self.path}."
                 )
             else:
                 time.sleep(POLL_S)
         self._thread.start()
         return self
 
-    def _created(self) -> bool:
-        """Whether the file is this job's now."""
+    def _remove_stale(self, stale: _LockState) -> None:
+        """Delete an expired lock file. A second lock keeps a slower job from deleting the next owner's file."""
+        with Lock(self.files, f"{self.path}.lock", self.what, 2 * LEASE_S):
+            if self._read_state() == stale:
+                log.warning(
+                    "%s was in use by %s, which has stopped; taking over", self.what, _format_owner(stale.owner)
+                )
+                self.files.delete(self.path)
+
+    def _try_create(self) -> bool:
+        """Try to create the lock file, and return whether that succeeded."""
         try:
             return self.files.create(self.path, json.dumps(self.owner).encode())
         except (PermissionError, NotADirectoryError) as e:
-            raise ConfigError(f"{self.what} cannot be written to: {e}. Choose another place, or mend this one.") from e
+            raise ConfigError(f"{self.what} cannot be written to: {e}. Fix its permissions or use another path.") from e
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        self._ended.set()
-        self._thread.join(BEAT_S)  # longer only where the store does not answer
+        self._released.set()
+        self._thread.join(BEAT_S)  # times out only if the file system hangs
         try:
             if not self._is_lost():
-                self.files.delete(f"{self.path}.alive")
-                self.files.delete(self.path)
-        except Exception as e:  # the next job sees that this one has ended
+                delete = self.files.delete_object if isinstance(self.files, ObjectFiles) else self.files.delete
+                delete(f"{self.path}.alive")
+                delete(self.path)
+        except Exception as e:  # the next job takes over the stale lock
             log.info("%s could not be removed: %s", self.path, e)
 
-    def _live(self) -> None:
+    def _send_heartbeats(self) -> None:
         beat = 0
-        while not self._ended.wait(BEAT_S):
+        while not self._released.wait(BEAT_S):
             beat += 1
             try:
                 if self._is_lost():
                     log.warning("%s has been taken over by another job", self.what)
                     return
                 self.files.write_bytes(f"{self.path}.alive", str(beat).encode())
-            except Exception as e:  # a store that fails for a while is no reason to end a job
-                log.info("no sign of life could be written to %s.alive: %s", self.path, e)
+            except Exception as e:  # a temporary storage failure must not end the job
+                log.info("Could not write the heartbeat file %s.alive: %s", self.path, e)
 
     def _is_lost(self) -> bool:
-        self.lost = self.lost or self._read().owner.get("token") != self.owner["token"]
+        self.lost = self.lost or self._read_owner().get("token") != self.owner["token"]
         return self.lost
 
-    def _read(self) -> _Seen:
-        texts = []
-        for path in (self.path, f"{self.path}.alive"):
-            try:
-                texts.append(self.files.read_bytes(path))
-            except FileNotFoundError:
-                texts.append(b"")
+    def _read_state(self) -> _LockState:
+        return _LockState(self._read_owner(), self._read_file(f"{self.path}.alive"))
+
+    def _read_owner(self) -> dict[str, Any]:
         try:
-            owner = json.loads(texts[0])
+            owner = json.loads(self._read_file(self.path))
         except ValueError:
-            owner = None
-        return _Seen(owner if isinstance(owner, dict) else {}, texts[1])
+            return {}
+        return owner if isinstance(owner, dict) else {}
+
+    def _read_file(self, path: str) -> bytes:
+        try:
+            return self.files.read_bytes(path)
+        except FileNotFoundError:
+            return b""
 
 
-class _Seen(NamedTuple):
-    """Who has the lock, and its last sign of life; empty where there is none, or none yet."""
+class _LockState(NamedTuple):
+    """The owner of a lock and its latest heartbeat. Each is empty if its file is missing."""
 
     owner: dict[str, Any]
     beat: bytes
 
 
-def _owner() -> dict[str, Any]:
-    """This process, as other jobs may know it."""
+def _describe_process() -> dict[str, Any]:
+    """Describe this process for the lock file."""
     try:
         user = getpass.getuser()
     except (KeyError, OSError):  # an id without a name, as in many containers
         user = str(os.getuid())
     since = datetime.now().astimezone().isoformat(timespec="seconds")
     pid = os.getpid()
-    own = {"host": _host(), "pid": pid, "born": _born(pid), "user": user, "since": since}
-    return own | {"token": secrets.token_hex(8)}
+    process = {"host": _get_host_id(), "pid": pid, "born": _get_start_time(pid), "user": user, "since": since}
+    return process | {"token": secrets.token_hex(8)}
 
 
-def _host() -> str:
-    """The host's name and, where processes are numbered by container, which numbers these are."""
+def _get_host_id() -> str:
+    """Return the host name and PID namespace, which together determine what a process id refers to."""
     with suppress(OSError):
         return f"{socket.gethostname()} {os.readlink('/proc/self/ns/pid')}"
     return socket.gethostname()
 
 
-def _born(pid: int) -> str:
-    """When a process began, as the kernel counts: numbers of processes are used again. Empty where it does not tell."""
+def _get_start_time(pid: int) -> str:
+    """Return a process's start time in kernel ticks, to detect reuse of its id. Return "" if it is unknown."""
     with suppress(OSError, IndexError), open(f"/proc/{pid}/stat", encoding="latin-1") as f:
         state, *rest = f.read().rpartition(")")[2].split()
         return "dead" if state == "Z" else rest[18]
     return ""
 
 
-def _runs(owner: Mapping[str, Any]) -> bool | None:
-    """Whether the owner's process runs; None where that cannot be known from here."""
+def _is_running(owner: Mapping[str, Any]) -> bool | None:
+    """Return whether a lock owner's process is running, or None if it is on another host."""
     pid = owner.get("pid")
-    if owner.get("host") != _host() or not isinstance(pid, int):
+    if owner.get("host") != _get_host_id() or not isinstance(pid, int):
         return None
     try:
         os.kill(pid, 0)
     except ProcessLookupError:
         return False
-    except OSError:  # another user's
+    except OSError:  # the process belongs to another user
         pass
-    return _born(pid) == owner.get("born")
+    return _get_start_time(pid) == owner.get("born")
 
 
 def _is_copy(owner: Mapping[str, Any], path: str) -> bool:
-    """Whether the file at path is a copy of the one that the owner has written, as in a folder that was copied."""
+    """Return whether the lock file was copied to `path` along with its folder, and so protects nothing."""
     try:
         return not os.path.samefile(str(owner.get("place")), path)
-    except OSError:  # in a store, or on another host
+    except OSError:  # not a local file
         return False
 
 
-def _name(owner: Mapping[str, Any]) -> str:
+def _format_owner(owner: Mapping[str, Any]) -> str:
     if not owner:
         return "another job"
     host = str(owner.get("host", "")).partition(" ")[0]

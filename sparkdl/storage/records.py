@@ -1,4 +1,4 @@
-"""Values as JSON text: plain, or sealed by a checksum of the text itself."""
+"""JSON files, optionally with an embedded checksum."""
 
 from __future__ import annotations
 
@@ -11,35 +11,42 @@ from typing import Any
 
 from sparkdl.errors import InvalidValueError
 from sparkdl.storage.files import Files
+from sparkdl.storage.object_store import ObjectFiles
 
 __all__ = ["jsonable", "read_json", "read_sealed", "sealed", "write_json"]
 
-MOST_BYTES = 1 << 30  # of a record: parsing a larger one could take more memory than there is
+MOST_BYTES = 1 << 30  # parsing a larger JSON file could exhaust memory
 SEAL = re.compile(rb',?\s*"crc32": (\d+)\s*\}\s*\Z')
 
 
 def sealed(value: Mapping[str, Any], nan: bool = False) -> bytes:
-    """The record as readable JSON whose last entry is the CRC-32 of all text before it.
+    """Serialize a mapping as indented JSON whose last entry is the CRC-32 of the preceding text.
 
-    Errors: ValueError for NaN and infinities, unless `nan`: Python alone reads them.
+    Raises:
+        ValueError: If a value is NaN or infinite and `nan` is false. Standard JSON has no such values.
     """
     body = json.dumps(value, indent=1, allow_nan=nan).encode().removesuffix(b"}").removesuffix(b"\n")
     return body + b'%s\n "crc32": %d\n}' % (b"," if value else b"", zlib.crc32(body))
 
 
 def read_sealed(files: Files, path: str) -> dict[str, Any]:
-    """The record in a file of `sealed`, without the checksum; one that has none, as earlier versions wrote it, passes.
+    """Read a JSON object and verify its embedded checksum. Files without a checksum are accepted.
 
-    Errors: FileNotFoundError, NoFileError; ValueError for what is damaged, too large or no record.
+    Raises:
+        OSError: If the file is missing or is not a regular file.
+        ValueError: If the file is corrupt, too large or not a JSON object.
     """
-    if (size := files.size(path)) > MOST_BYTES:
-        raise InvalidValueError(f"{path} is no record of this package: it has {size:,} bytes")
-    data = files.read_bytes(path)
+    if isinstance(files, ObjectFiles):
+        data = files.read_bytes(path, MOST_BYTES)  # checks the size without a second request
+    elif (size := files.size(path)) > MOST_BYTES:
+        raise InvalidValueError(f"{path} is too large: {size:,} bytes, and the limit is {MOST_BYTES:,}")
+    else:
+        data = files.read_bytes(path)
     seal = SEAL.search(data, max(0, len(data) - 64))
-    if seal is not None and (found := zlib.crc32(data[: seal.start()])) != int(seal[1]):
+    if seal is not None and (checksum := zlib.crc32(data[: seal.start()])) != int(seal[1]):
         raise InvalidValueError(
-            f"{path} is damaged, or was changed by hand: its text has the checksum {found}, not {int(seal[1])}. "
-            'If it was you, take the entry "crc32" out'
+            f"{path} is damaged, or was changed by hand: its checksum is {checksum}, not {int(seal[1])}. "
+            'If you edited it on purpose, remove the "crc32" entry'
         )
     try:
         value = json.loads(data)
@@ -52,17 +59,17 @@ def read_sealed(files: Files, path: str) -> dict[str, Any]:
 
 
 def read_json(files: Files, path: str) -> Any:
-    """The value in a JSON file; ValueError where it is not JSON."""
+    """Parse a JSON file, raising ValueError if it is invalid."""
     return json.loads(files.read_bytes(path))
 
 
 def write_json(files: Files, path: str, value: Any) -> None:
-    """Write a value as readable JSON, see `jsonable`."""
+    """Write a value as indented JSON, with NaN and infinities as strings."""
     files.write_bytes(path, (json.dumps(jsonable(value), indent=2, allow_nan=False) + "\n").encode())
 
 
 def jsonable(value: Any) -> Any:
-    """The value with NaN and infinities, which JSON lacks, as the strings "nan", "inf" and "-inf"."""
+    """Recursively replace NaN and infinities, which JSON lacks, with the strings "nan", "inf" and "-inf"."""
     if isinstance(value, Mapping):
         return {k: jsonable(v) for k, v in value.items()}
     if isinstance(value, list | tuple):

@@ -1,7 +1,8 @@
-"""Named arrays as bytes (safetensors, no pickle), and the seal by which a reader tells whole bytes from damaged."""
+"""Serialization of named arrays in the safetensors format, and checksums that detect corruption."""
 
 from __future__ import annotations
 
+import json
 import zlib
 from collections.abc import Mapping
 from typing import Any
@@ -13,17 +14,17 @@ from safetensors.numpy import load, save
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 
-__all__ = ["check_seal", "pack", "seal", "under", "unpack"]
+__all__ = ["check_seal", "pack", "read_metadata", "seal", "under", "unpack"]
 
 
-def pack(tensors: Mapping[str, Array]) -> bytes:
-    """The arrays in the safetensors format."""
-    data: bytes = save({name: np.ascontiguousarray(t) for name, t in tensors.items()})
+def pack(tensors: Mapping[str, Array], *, metadata: dict[str, str] | None = None) -> bytes:
+    """Serialize named arrays and optional string metadata in the safetensors format."""
+    data: bytes = save({name: np.ascontiguousarray(t) for name, t in tensors.items()}, metadata)
     return data
 
 
 def unpack(data: bytes) -> dict[str, Array]:
-    """The arrays that `pack` wrote, each in memory of its own, in no particular order. Errors: ValueError."""
+    """Deserialize safetensors bytes into new arrays, in arbitrary order. Raise ValueError if they are invalid."""
     try:
         tensors: dict[str, Array] = load(data)
     except SafetensorError as e:
@@ -31,18 +32,24 @@ def unpack(data: bytes) -> dict[str, Array]:
     return tensors
 
 
+def read_metadata(data: bytes) -> dict[str, str]:
+    """Return the metadata of valid safetensors bytes. The library reads metadata only from local files."""
+    header = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])
+    return dict(header.get("__metadata__") or {})
+
+
 def seal(data: bytes) -> dict[str, int]:
-    """Size and checksum."""
+    """Return the size and CRC-32 checksum of `data`."""
     return {"size": len(data), "crc32": zlib.crc32(data)}
 
 
 def check_seal(data: bytes, expected: Mapping[str, Any], name: str = "weights") -> None:
-    """Raise ValueError, saying what differs, where data is not what was sealed."""
+    """Raise ValueError if the size or checksum of `data` differs from `expected`."""
     for what, value in seal(data).items():
         if value != expected[what]:
             raise InvalidValueError(f"the {name} are damaged: their {what} is {value}, not {expected[what]}")
 
 
 def under(prefix: str, tensors: Mapping[str, Array]) -> dict[str, Array]:
-    """Those whose names begin with the prefix, by the rest of their names."""
+    """Select the arrays whose names start with `prefix`, and strip the prefix from their names."""
     return {name.removeprefix(prefix): t for name, t in tensors.items() if name.startswith(prefix)}

@@ -11,8 +11,9 @@ import pytest
 
 from sparkdl.backends.spark.hadoop_fs import HadoopFiles, files_for
 from sparkdl.errors import ConfigError
-from sparkdl.storage.arrow_fs import ArrowFiles, client_files
+from sparkdl.storage.arrow_fs import ArrowFiles
 from sparkdl.storage.files import Files, LocalFiles, NoFileError, aside
+from sparkdl.storage.filesystems import open_files
 from sparkdl.storage.folders import publish_folder
 from sparkdl.storage.records import read_json, write_json
 
@@ -214,10 +215,10 @@ def test_files_for(spark: Any) -> None:
 
 
 def test_files_of_a_client_without_a_jvm() -> None:
-    assert isinstance(client_files("/a/b"), LocalFiles)
-    assert isinstance(client_files("file:/a/b"), LocalFiles)
-    with pytest.raises(ConfigError, match="dbfs: cannot be reached from this client"):
-        client_files("dbfs:/a/b")
+    assert isinstance(open_files("/a/b"), LocalFiles)
+    assert isinstance(open_files("file:/a/b"), LocalFiles)
+    with pytest.raises(ConfigError, match="dbfs: cannot be reached from this process"):
+        open_files("dbfs:/a/b")
 
 
 def test_an_unknown_file_system_is_an_os_error(spark: Any) -> None:

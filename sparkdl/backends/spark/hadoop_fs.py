@@ -1,51 +1,96 @@
-"""Files through Spark's own Hadoop file systems: a disk, HDFS, S3A, ABFS, GCS and whatever else the site has set up."""
+"""Access to the Hadoop file systems of a Spark session, such as HDFS, S3A, ABFS and GCS."""
 
 from __future__ import annotations
 
 import errno
 import os
+import re
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from importlib.util import find_spec
 from typing import Any
+from urllib.parse import urlsplit
 
 from pyspark.sql import SparkSession
 
+from sparkdl.credentials import redact_text
 from sparkdl.data.spark.session import is_connect
-from sparkdl.storage.arrow_fs import client_files
-from sparkdl.storage.files import Files, LocalFiles, NoFileError, aside
+from sparkdl.storage.files import (
+    FileInfo,
+    Files,
+    LocalFiles,
+    NoFileError,
+    PathExistsError,
+    PathIsFolderError,
+    PathNotFoundError,
+    StorageError,
+    aside,
+    warn_unsafe_locks,
+)
+from sparkdl.storage.filesystems import OBJECT_SCHEMES, S3_SCHEMES, is_remote, open_files
 
 try:
     from py4j.protocol import Py4JJavaError
-except ImportError:  # a client of Spark Connect needs none
+except ImportError:  # Spark Connect clients may not have py4j
     Py4JJavaError = OSError
 
-__all__ = ["HadoopFiles", "files_for"]
+__all__ = ["HadoopFiles", "files_for", "spark_path"]
 
-# S3A looks for a file before it writes one, so that two writers might both find none. With this option, which others
-# ignore, the store itself decides when the file is closed (HADOOP-19256).
+# With this option, recent S3A versions create files with a conditional PUT (HADOOP-19256). Others ignore it.
 CONDITIONAL = "fs.option.create.conditional.overwrite"
 EXISTS = ("AlreadyExists", "RemoteFileChanged")
+S3A_CLASS = "org.apache.hadoop.fs.s3a.S3AFileSystem"
+S3A_OPTIONS = {
+    "access.key": "aws_access_key_id",
+    "secret.key": "aws_secret_access_key",
+    "session.token": "aws_session_token",
+    "endpoint": "aws_endpoint_url",
+    "endpoint.region": "aws_region",
+}
+# A site that sets one of these relies on S3A itself, for example to encrypt objects, so S3A must do the writing.
+S3A_ONLY_SETTINGS = re.compile(
+    r"encryption|assumed\.role\.arn|delegation\.token\.binding|sign(er|ing)|proxy\.host|acl\.default|accesspoint\.arn"
+    r"|requester\.pays|credential\.provider\.path|client\.factory|storage\.class|create\.header"
+)
+STANDARD_PROVIDERS = re.compile(
+    r"\.(SimpleAWS|TemporaryAWS|EnvironmentVariable|IAMInstance|InstanceProfile)Credentials"
+)
+# FileStatus.toString(). Parsing the text of a whole listing takes one py4j call instead of several per file.
+STATUS = re.compile(r"Status\{path=(.*?); isDirectory=false; length=(\d+);.*?; modification_time=(\d+);", re.DOTALL)
 
 
 def files_for(path: str, spark: SparkSession | None = None) -> Files:
-    """Returns what reads and writes this path: Hadoop, or plain files without a session or on the driver's disk.
+    """Return the `Files` implementation for a path, as seen from a Spark session.
 
-    By Spark Connect, which has no JVM here, Arrow's file systems take the place of Hadoop's.
+    A classic session uses Hadoop, with three exceptions. The local disk is accessed directly. So is an object store
+    whose connector is missing. S3 is accessed through obstore if the S3A settings can be translated, because obstore
+    has conditional writes and needs far fewer requests.
     """
-    if spark is None:
-        return LocalFiles()
-    if is_connect(spark):
-        return client_files(path)
+    if spark is None or is_connect(spark):
+        return open_files(path)
     hadoop = HadoopFiles(spark)
-    return LocalFiles() if hadoop.scheme(path) == "file" else hadoop
+    scheme = hadoop.scheme(path)
+    if scheme == "file":
+        return LocalFiles()
+    if scheme not in OBJECT_SCHEMES or not is_remote(path):
+        return hadoop
+    connector = hadoop.find_connector(hadoop.scheme(hadoop.resolve_scheme(path)))
+    options = hadoop.translate_s3a_settings(urlsplit(path).netloc) if scheme in S3_SCHEMES else None
+    if connector is None or (connector == S3A_CLASS and options is not None and find_spec("obstore")):
+        return open_files(path, options)
+    return hadoop
+
+
+def spark_path(path: str, spark: SparkSession) -> str:
+    """Return the URL under which Spark can read a path: `s3://` becomes `s3a://` if it has no connector of its own."""
+    return HadoopFiles(spark).resolve_scheme(path) if is_remote(path) and not is_connect(spark) else path
 
 
 class HadoopFiles:
-    """`Files` on any URI that Spark can reach; a path without a scheme is on the default file system.
+    """`Files` implementation for Hadoop file systems. Paths without a scheme refer to `fs.defaultFS`.
 
-    Contents pass through a local temporary file, which Hadoop copies, and not through the Python gateway's text
-    protocol.
+    Contents are transferred through a local temporary file, because py4j's text protocol is slow for binary data.
     """
 
     def __init__(self, spark: SparkSession) -> None:
@@ -53,33 +98,89 @@ class HadoopFiles:
         self._conf: Any = spark._jsparkSession.sessionState().newHadoopConf()
 
     def scheme(self, path: str) -> str:
-        """The scheme of the file system that holds the path, such as "hdfs"."""
+        """Return the scheme of the file system that holds `path`, such as "hdfs"."""
         scheme = self._path(path).toUri().getScheme()
         return str(scheme or self._jvm.org.apache.hadoop.fs.FileSystem.getDefaultUri(self._conf).getScheme())
 
+    def find_connector(self, scheme: str) -> str | None:
+        """Return the name of the Java class that implements a URL scheme, or None if it is not installed."""
+        try:
+            return str(self._jvm.org.apache.hadoop.fs.FileSystem.getFileSystemClass(scheme, self._conf).getName())
+        except Py4JJavaError:
+            return None
+
+    def resolve_scheme(self, path: str) -> str:
+        """Replace `s3:` or `s3n:` with `s3a:`, unless the platform has a connector for that scheme."""
+        scheme, _, rest = path.partition("://")
+        return f"s3a://{rest}" if rest and scheme in ("s3", "s3n") and not self.find_connector(scheme) else path
+
+    def translate_s3a_settings(self, bucket: str) -> dict[str, str] | None:
+        """Convert a bucket's `fs.s3a.*` settings to options for `open_files`, or return None if only S3A has them."""
+        settings: dict[str, str] = {}
+        for prefix in ("fs.s3a.", f"fs.s3a.bucket.{bucket}."):
+            properties = self._conf.getPropsWithPrefix(prefix)
+            for name in properties.keySet().toString()[1:-1].split(", "):
+                if not name.startswith("bucket.") and (
+                    name in S3A_OPTIONS
+                    or S3A_ONLY_SETTINGS.search(name)
+                    or name in ("aws.credentials.provider", "connection.ssl.enabled")
+                ):
+                    settings[name] = properties[name].strip()
+        providers = settings.get("aws.credentials.provider", "").replace(",", " ").split()
+        if (
+            any(S3A_ONLY_SETTINGS.search(name) and value not in ("", "false") for name, value in settings.items())
+            or not all(map(STANDARD_PROVIDERS.search, providers))
+            or self._conf.get("hadoop.security.credential.provider.path")
+        ):
+            return None
+        options = {option: settings[name] for name, option in S3A_OPTIONS.items() if settings.get(name)}
+        # Spark fills in the global endpoint by default, which only redirects to the bucket's region.
+        if (endpoint := options.pop("aws_endpoint_url", "s3.amazonaws.com")) != "s3.amazonaws.com":
+            protocol = "http" if settings.get("connection.ssl.enabled") == "false" else "https"
+            options["aws_endpoint_url"] = endpoint if "://" in endpoint else f"{protocol}://{endpoint}"
+            if region := re.search(r"s3[.-]([a-z]+(?:-[a-z]+)+-\d)\.", endpoint):
+                options.setdefault("aws_region", region[1])
+        return options
+
+    def walk(self, path: str) -> Iterator[FileInfo]:
+        """Yield all files under a folder, from one recursive listing."""
+        with _translate_errors(path):
+            system, root = self._get_filesystem(path), self._path(path)
+            statuses = self._jvm.org.apache.hadoop.util.functional.RemoteIterators.toList(system.listFiles(root, True))
+            entries, prefix = STATUS.findall(statuses.toString()), system.makeQualified(root).toString().rstrip("/")
+            if len(entries) != statuses.size():  # a connector with its own text format
+                entries = [(s.getPath().toString(), s.getLen(), s.getModificationTime()) for s in statuses]
+        for name, size, modified in entries:
+            yield FileInfo(name.removeprefix(f"{prefix}/"), int(size), int(modified))
+
     def read_bytes(self, path: str) -> bytes:
         self.size(path)
-        with tempfile.TemporaryDirectory() as scratch, _python_errors(path):
+        with tempfile.TemporaryDirectory() as scratch, _translate_errors(path):
             copy = os.path.join(scratch, "data")
-            self._system(path).copyToLocalFile(False, self._path(path), self._disk(copy), True)
+            self._get_filesystem(path).copyToLocalFile(False, self._path(path), self._local_path(copy), True)
             with open(copy, "rb") as f:
                 return f.read()
 
     def size(self, path: str) -> int:
-        with _python_errors(path):
-            status = self._system(path).getFileStatus(self._path(path))
+        with _translate_errors(path):
+            status = self._get_filesystem(path).getFileStatus(self._path(path))
         if not status.isFile():
-            raise NoFileError(errno.EINVAL, "is a folder, not a file", path)
+            raise NoFileError(errno.EINVAL, "The path is a folder, not a file", path)
         return int(status.getLen())
 
     def room(self, path: str) -> int:
-        with _python_errors(path):
-            return int(self._system(path).getStatus().getRemaining())
+        with _translate_errors(path):
+            return int(self._get_filesystem(path).getStatus().getRemaining())
 
     def create(self, path: str, data: bytes) -> bool:
-        with _python_errors(path):
+        with _translate_errors(path):
+            if self.scheme(path) in S3_SCHEMES and not self._get_filesystem(path).hasPathCapability(
+                self._path(path), CONDITIONAL
+            ):
+                fix = "Upgrade S3A, install 'sparkdl-train[cloud]' (used with standard S3A settings)"
+                warn_unsafe_locks(self._get_filesystem(path).getUri().toString(), fix)
             try:
-                builder = self._system(path).createFile(self._path(path)).overwrite(False).recursive()
+                builder = self._get_filesystem(path).createFile(self._path(path)).overwrite(False).recursive()
                 out = builder.opt(CONDITIONAL, True).build()
                 out.write(bytearray(data))
                 out.close()
@@ -90,70 +191,73 @@ class HadoopFiles:
         return True
 
     def write_bytes(self, path: str, data: bytes) -> None:
-        draft = aside(path)
-        with tempfile.TemporaryDirectory() as scratch, _python_errors(path):
+        temporary = aside(path)
+        with tempfile.TemporaryDirectory() as scratch, _translate_errors(path):
             original = os.path.join(scratch, "data")
             with open(original, "wb") as f:
                 f.write(data)
-            system = self._system(path)
+            system = self._get_filesystem(path)
             if system.exists(self._path(path)) and system.getFileStatus(self._path(path)).isDirectory():
-                raise IsADirectoryError(f"Cannot write the file {path}: it is a folder.")
+                raise PathIsFolderError(f"Cannot write the file {path}: it is a folder.")
             try:
-                system.copyFromLocalFile(False, True, self._disk(original), self._path(draft))
-                # A rename onto a file replaces it on some file systems and fails on others. Where it fails, the path
-                # is empty for a moment, but never holds half of the data.
-                if not system.rename(self._path(draft), self._path(path)):
+                system.copyFromLocalFile(False, True, self._local_path(original), self._path(temporary))
+                # Some file systems cannot rename onto an existing file. There the path is briefly missing, but a
+                # reader never sees a partial file.
+                if not system.rename(self._path(temporary), self._path(path)):
                     system.delete(self._path(path), False)
-                    self._rename(system, draft, path)
+                    self._rename(system, temporary, path)
             finally:
-                system.delete(self._path(draft), False)
+                system.delete(self._path(temporary), False)
 
     def exists(self, path: str) -> bool:
-        with _python_errors(path):
-            return bool(self._system(path).exists(self._path(path)))
+        with _translate_errors(path):
+            return bool(self._get_filesystem(path).exists(self._path(path)))
 
     def listdir(self, path: str) -> list[str]:
-        with _python_errors(path):
-            return sorted(entry.getPath().getName() for entry in self._system(path).listStatus(self._path(path)))
+        with _translate_errors(path):
+            return sorted(
+                entry.getPath().getName() for entry in self._get_filesystem(path).listStatus(self._path(path))
+            )
 
     def mkdirs(self, path: str) -> None:
-        with _python_errors(path):
-            if not self._system(path).mkdirs(self._path(path)):
-                raise OSError(f"cannot create the folder {path}")
+        with _translate_errors(path):
+            if not self._get_filesystem(path).mkdirs(self._path(path)):
+                raise StorageError(f"Cannot create the folder {path}. Check its permissions.")
 
     def delete(self, path: str) -> None:
-        with _python_errors(path):
-            self._system(path).delete(self._path(path), True)
+        with _translate_errors(path):
+            self._get_filesystem(path).delete(self._path(path), True)
 
     def rename(self, source: str, target: str) -> None:
         if self.exists(target):  # Hadoop would move the source into a folder that exists
-            raise FileExistsError(f"Cannot rename {source}: {target} exists.")
-        with _python_errors(source):
-            self._rename(self._system(source), source, target)
+            raise PathExistsError(f"Cannot rename {source}: {target} exists.")
+        with _translate_errors(source):
+            self._rename(self._get_filesystem(source), source, target)
 
     def _rename(self, system: Any, source: str, target: str) -> None:
         if not system.rename(self._path(source), self._path(target)):
-            kind = OSError if system.exists(self._path(source)) else FileNotFoundError
-            raise kind(f"cannot rename {source} to {target}")
+            error = StorageError if system.exists(self._path(source)) else PathNotFoundError
+            raise error(f"Cannot rename {source} to {target}.")
 
     def _path(self, path: str) -> Any:
-        return self._jvm.org.apache.hadoop.fs.Path(path)
+        # Hadoop rejects "s3a://bucket" without a trailing slash as a relative path.
+        return self._jvm.org.apache.hadoop.fs.Path(re.sub(r"^(\w+://[^/]+)$", r"\1/", self.resolve_scheme(path)))
 
-    def _disk(self, path: str) -> Any:
+    def _local_path(self, path: str) -> Any:
         return self._path(f"file://{path}")
 
-    def _system(self, path: str) -> Any:
-        """The file system of a path; of the local one, the plain form, which leaves no checksum files about."""
+    def _get_filesystem(self, path: str) -> Any:
+        """Return the Java FileSystem for a path. For local paths use the raw one, which writes no .crc files."""
         system = self._path(path).getFileSystem(self._conf)
         return system.getRawFileSystem() if self.scheme(path) == "file" else system
 
 
 @contextmanager
-def _python_errors(path: str) -> Iterator[None]:
-    """Java's exceptions as the ones that Python's own files would raise."""
+def _translate_errors(path: str) -> Iterator[None]:
+    """Convert Java exceptions to FileNotFoundError or OSError."""
     try:
         yield
     except Py4JJavaError as e:
         java = e.java_exception
         missing = java.getClass().getName().endswith(("FileNotFoundException", "NoSuchFileException"))
-        raise (FileNotFoundError if missing else OSError)(f"{path}: {java.toString()}") from e
+        raise (PathNotFoundError if missing else StorageError)(redact_text(f"{path}: {java.toString()}")) from e

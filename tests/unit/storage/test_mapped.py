@@ -14,7 +14,7 @@ from sparkdl.storage import mapped
 @pytest.fixture(autouse=True)
 def _all_are_large(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mapped, "LARGE", 1)
-    monkeypatch.setattr(mapped, "free_bytes", lambda: 8)
+    monkeypatch.setattr(mapped, "available_memory", lambda: 8)
     monkeypatch.setattr(mapped, "PIECE", 3)
 
 
@@ -50,7 +50,7 @@ def test_no_room_on_the_disk_leaves_arrays_in_memory(monkeypatch: pytest.MonkeyP
 
 
 def test_where_there_is_memory_arrays_stay_there(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mapped, "free_bytes", lambda: 8 * 80)
+    monkeypatch.setattr(mapped, "available_memory", lambda: 8 * 80)
     array = np.arange(10.0)
     assert mapped.moved(array) is array
     assert not in_a_file(mapped.mapped_zeros((10,), np.float64))

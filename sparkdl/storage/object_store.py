@@ -1,0 +1,166 @@
+"""Access to S3, Google Cloud Storage and Azure through obstore, which supports conditional writes."""
+
+from __future__ import annotations
+
+import errno
+import posixpath
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from sparkdl.credentials import redact_text
+from sparkdl.errors import InvalidValueError
+from sparkdl.storage.files import FileInfo, PathExistsError, PathNotFoundError, StorageError, warn_unsafe_locks
+
+__all__ = ["ObjectFiles"]
+
+
+class ObjectFiles:
+    """`Files` implementation for one bucket. A folder exists as long as it contains an object.
+
+    Args:
+        root: URL of the bucket, such as "s3://bucket". Every path must start with it.
+        store: The obstore client for the bucket.
+    """
+
+    def __init__(self, root: str, store: Any) -> None:
+        self._root, self._store = root, store
+        self._conditional: bool | None = None  # whether the server honors If-None-Match; None until tested
+
+    def read_bytes(self, path: str, max_bytes: int = sys.maxsize) -> bytes:
+        with _translate_errors(path):
+            response = self._store.get(self._key(path))
+            if (size := response.meta["size"]) > max_bytes:
+                raise InvalidValueError(f"{path} is too large: {size:,} bytes, and the limit is {max_bytes:,}")
+            return bytes(response.bytes())
+
+    def size(self, path: str) -> int:
+        with _translate_errors(path):
+            return int(self._store.head(self._key(path))["size"])
+
+    def room(self, path: str) -> int:
+        return sys.maxsize
+
+    def create(self, path: str, data: bytes) -> bool:
+        if self._conditional:
+            return self._put_if_absent(path, data)
+        if self._is_object(path):
+            return False
+        if self._conditional is False:
+            self.write_bytes(path, data)
+            return True
+        try:
+            created = self._put_if_absent(path, data)
+            # Some S3-compatible servers ignore the condition. A second attempt reveals that.
+            self._conditional = not (created and self._put_if_absent(path, data))
+        except StorageError as e:
+            if e.errno != errno.ENOTSUP:
+                raise
+            self.write_bytes(path, data)
+            created, self._conditional = True, False
+        if not self._conditional:
+            warn_unsafe_locks(self._root, "Use a server that supports If-None-Match")
+        return created
+
+    def write_bytes(self, path: str, data: bytes) -> None:
+        with _translate_errors(path):
+            self._store.put(self._key(path), data)
+
+    def exists(self, path: str) -> bool:
+        if not self._key(path):
+            return True
+        checks = (self._is_object, self._is_folder)  # each costs a request, so try the likelier one first
+        return any(check(path) for check in (checks if "." in posixpath.basename(path) else checks[::-1]))
+
+    def listdir(self, path: str) -> list[str]:
+        key = self._key(path)
+        with _translate_errors(path):
+            listing = self._store.list_with_delimiter(key or None)
+        keys = {*listing["common_prefixes"], *(entry["path"] for entry in listing["objects"])}
+        if key and not keys:
+            raise PathNotFoundError(errno.ENOENT, "No such folder", path)
+        return sorted(posixpath.basename(entry) for entry in keys - {key})
+
+    def walk(self, path: str) -> Iterator[FileInfo]:
+        """Yield all objects under a folder, using one request per 1,000 objects."""
+        key = self._key(path)
+        with _translate_errors(path):
+            for page in self._store.list(key or None, chunk_size=1000):
+                # Hadoop and Arrow write empty "folder/" markers, which obstore lists without the slash.
+                folders = {key, *(posixpath.dirname(entry["path"]) for entry in page)}
+                for entry in page:
+                    name = entry["path"]
+                    may_be_marker = not entry["size"] and not name.endswith(("_SUCCESS", "_$folder$"))
+                    if may_be_marker and (name in folders or not self._is_object(f"{self._root}/{name}")):
+                        continue
+                    modified_ms = round(entry["last_modified"].timestamp() * 1000)
+                    yield FileInfo(name[len(key) :].lstrip("/"), entry["size"], modified_ms)
+
+    def mkdirs(self, path: str) -> None:
+        """Do nothing: object stores have no empty folders."""
+
+    def delete(self, path: str) -> None:
+        key = self._key(path)
+        keys = [posixpath.join(key, file.name) for file in self.walk(path)]
+        with suppress(FileNotFoundError), _translate_errors(path):
+            self._store.delete(keys or key)
+
+    def delete_object(self, path: str) -> None:
+        """Delete a single object, if it exists, without the listing that `delete` needs."""
+        with suppress(FileNotFoundError), _translate_errors(path):
+            self._store.delete(self._key(path))
+
+    def rename(self, source: str, target: str) -> None:
+        if self.exists(target):
+            raise PathExistsError(f"Cannot rename {source}: {target} exists.")
+        suffixes = [f"/{file.name}" for file in self.walk(source)] or [""]
+        suffixes.sort(key=lambda name: name.endswith("_SUCCESS"))  # readers take this marker to mean "complete"
+        with _translate_errors(source):
+            try:
+                for suffix in suffixes:
+                    self._store.copy(self._key(source) + suffix, self._key(target) + suffix)
+            except BaseException:
+                with suppress(OSError):
+                    self.delete(target)
+                raise
+            self._store.delete([self._key(source) + suffix for suffix in suffixes])
+
+    def _put_if_absent(self, path: str, data: bytes) -> bool:
+        try:
+            with _translate_errors(path):
+                self._store.put(self._key(path), data, mode="create")
+        except FileExistsError:
+            return False
+        return True
+
+    def _is_object(self, path: str) -> bool:
+        try:
+            self.size(path)
+        except FileNotFoundError:
+            return False
+        return True
+
+    def _is_folder(self, path: str) -> bool:
+        return any(self.walk(path))
+
+    def _key(self, path: str) -> str:
+        return posixpath.normpath(f"/{path.removeprefix(self._root)}").strip("/")
+
+
+@contextmanager
+def _translate_errors(path: str) -> Iterator[None]:
+    """Convert obstore's exceptions to OSError subclasses, without debug output or credentials."""
+    from obstore import exceptions
+
+    try:
+        yield
+    except FileNotFoundError:
+        raise PathNotFoundError(errno.ENOENT, "No such object or bucket", path) from None
+    except exceptions.AlreadyExistsError:
+        raise PathExistsError(errno.EEXIST, "The object exists", path) from None
+    except (exceptions.BaseError, NotImplementedError) as e:
+        message = redact_text(str(e).partition("\n\nDebug source")[0])
+        # obstore has no exception type for HTTP 501.
+        unsupported = isinstance(e, NotImplementedError | exceptions.NotSupportedError) or "501 Not Impl" in message
+        raise StorageError(errno.ENOTSUP if unsupported else errno.EIO, message, path) from None

@@ -1,0 +1,139 @@
+"""Files, locks, models and checkpoints on an S3 server, without Spark."""
+
+import itertools
+import json
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+
+import sparkdl
+from sparkdl.errors import ConfigError
+from sparkdl.storage.arrow_fs import ArrowFiles
+from sparkdl.storage.files import StorageError
+from sparkdl.storage.filesystems import arrow_filesystem, open_files
+from sparkdl.storage.folders import publish_folder
+from sparkdl.storage.lock import Lock
+from tests.support.lakes import day
+from tests.support.s3 import run_s3_server
+
+
+@pytest.fixture
+def s3():
+    with run_s3_server() as server:
+        yield server
+
+
+@pytest.mark.versions
+@pytest.mark.parametrize("scheme", ["s3", "s3a"])
+def test_file_operations_keep_keys_literal(s3, scheme):
+    name = "a b%20é=#1"
+    root = f"{scheme}://{s3.bucket}/{name}"
+    files = open_files(root)
+    assert [files.create(f"{root}/x/one", data) for data in (b"1", b"2")] == [True, False]
+    files.write_bytes(f"{root}/xy", b"")
+    files.rename(f"{root}/x", f"{root}/z")
+    assert s3.read_all() == {f"{name}/z/one": b"1", f"{name}/xy": b""}
+    assert files.listdir(root) == ["xy", "z"]
+    assert [files.exists(f"{root}/{entry}") for entry in ("x", "xy", "z")] == [False, True, True]
+    filesystem, path = arrow_filesystem(f"{root}/z/one")
+    assert filesystem.open_input_stream(path).read() == files.read_bytes(f"{root}/z/one") == b"1"
+    for operation in (files.read_bytes, files.size, files.listdir):
+        with pytest.raises(FileNotFoundError, match="/x"):
+            operation(f"{root}/x")
+    files.delete(root)
+    assert s3.read_all() == {}
+
+
+def test_folder_with_directory_markers_can_be_replaced(s3, caplog):
+    path = f"{s3.url}/model"
+    publish_folder(ArrowFiles(s3.url), path, {"nested/a": b"old"})
+    assert "model/" in s3.read_all()
+    assert "Conditional writes are not available" in caplog.text
+    publish_folder(open_files(path), path, {"b": b"new"}, overwrite=True)
+    assert {key: data for key, data in s3.read_all().items() if data} == {"model/b": b"new"}
+
+
+def test_model_and_checkpoints_are_stored_without_spark(s3):
+    rows, spec = day(1), sparkdl.DataSpec(("x", "z"), "y")
+
+    def fit(epochs, **options):
+        return sparkdl.fit(rows, sparkdl.nn.Dense(2), spec, training=sparkdl.Training(epochs), workers=1, **options)
+
+    checkpoints = sparkdl.CheckpointPlan(f"{s3.url}/checkpoints")
+    fit(1, checkpoints=checkpoints)
+    s3.requests.clear()
+    fit(2, checkpoints=checkpoints).save(f"s3a://{s3.bucket}/model")
+    assert any(request.startswith("GET") and request.endswith(".safetensors") for request in s3.requests)
+    np.testing.assert_array_equal(sparkdl.load(f"{s3.url}/model").params, fit(2).params)
+
+
+@pytest.mark.long
+def test_listing_and_deletion_cover_more_than_one_page(s3):
+    names = [f"{number:04}" for number in range(1100)]
+    for name in names:
+        s3.put(f"many/{name}", b"x")
+    files, path = open_files(s3.url), f"{s3.url}/many"
+    assert files.listdir(path) == [file.name for file in files.walk(path)] == names
+    assert len(s3.requests) == 4
+    files.delete(path)
+    assert s3.read_all() == {}
+
+
+def race_for_lock(files, path, jobs=3):
+    barrier = threading.Barrier(jobs, timeout=120)
+
+    def compete(_):
+        barrier.wait()
+        try:
+            with Lock(files, path, "the registry"):
+                barrier.wait()
+                return True
+        except ConfigError:
+            barrier.wait()
+            return False
+
+    with ThreadPoolExecutor(jobs) as pool:
+        return sum(pool.map(compete, range(jobs)))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("stale", "races"), [(False, 50), (True, 15)])
+def test_each_lock_race_has_exactly_one_winner(s3, monkeypatch, stale, races):
+    monkeypatch.setattr("sparkdl.storage.lock.POLL_S", 0.02)
+    files, path = open_files(s3.url), f"{s3.url}/lock"
+    for _ in range(races):
+        if stale:
+            s3.put("lock", json.dumps(Lock(files, path, "").owner | {"born": "an exited process"}).encode())
+        assert race_for_lock(files, path) == 1
+
+
+def test_lock_is_acquired_when_the_response_to_its_write_is_lost(s3):
+    lock, attempts = Lock(open_files(s3.url), f"{s3.url}/lock", "the registry"), itertools.count()
+
+    def lose_first_response(request):
+        if request["REQUEST_METHOD"] != "PUT" or next(attempts):
+            return None
+        s3.put("lock", json.dumps(lock.owner).encode())
+        return "503 Slow Down"
+
+    s3.intercept = lose_first_response
+    with lock:
+        assert next(attempts) == 2
+    assert s3.read_all() == {}
+
+
+@pytest.mark.parametrize("status", [None, "501 Not Implemented"], ids=["ignored", "rejected"])
+def test_server_without_conditional_writes_causes_a_warning(s3, caplog, monkeypatch, status):
+    monkeypatch.setattr("sparkdl.storage.filesystems.RETRIES", {"max_retries": 0})
+    s3.intercept = lambda request: request.pop("HTTP_IF_NONE_MATCH", None) and status
+    assert [open_files(s3.url).create(f"{s3.url}/lock", data) for data in (b"1", b"2")] == [True, False]
+    assert s3.read_all() == {"lock": b"1"}
+    assert f"Conditional writes are not available on {s3.url}" in caplog.text
+
+
+def test_denied_access_is_not_mistaken_for_a_missing_file(s3):
+    s3.intercept = lambda request: "403 Forbidden"
+    with pytest.raises(StorageError, match=r"403 Forbidden.*model\.json"):
+        open_files(s3.url).exists(f"{s3.url}/model.json")
