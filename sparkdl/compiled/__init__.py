@@ -1,5 +1,6 @@
-"""Compiled twins of kernels that are written in NumPy; `python -m sparkdl.compiled` makes their machine code."""
+"""Compile kernels with numba on first use, and cache the machine code on each host."""
 
+from sparkdl.compiled.dispatch import compiling, dispatch_to, enabled, kernels_in_use
 from sparkdl.compiled.kernels import (
     Bool1,
     Byte2,
@@ -14,13 +15,13 @@ from sparkdl.compiled.kernels import (
     Real4,
     Real6,
     exact_kernel,
+    flat_view,
+    float32_kernel,
     inline,
     kernel,
-    memory,
-    single_kernel,
-    takes,
+    supports_dtypes,
 )
-from sparkdl.compiled.twins import compiling, enabled, kernels_in_use, twin
+from sparkdl.compiled.status import KernelStatus, kernel_status
 
 __all__ = [
     "Bool1",
@@ -29,6 +30,7 @@ __all__ = [
     "Double2",
     "Index1",
     "Index2",
+    "KernelStatus",
     "Real",
     "Real1",
     "Real2",
@@ -36,13 +38,14 @@ __all__ = [
     "Real4",
     "Real6",
     "compiling",
+    "dispatch_to",
     "enabled",
     "exact_kernel",
+    "flat_view",
+    "float32_kernel",
     "inline",
     "kernel",
+    "kernel_status",
     "kernels_in_use",
-    "memory",
-    "single_kernel",
-    "takes",
-    "twin",
+    "supports_dtypes",
 ]

@@ -1,4 +1,4 @@
-"""python -m sparkdl.compiled: compiles the kernels for this processor, on all cores, unless that has been done."""
+"""Compile all kernels for this CPU ahead of time, such as in a container image. Jobs otherwise compile on first use."""
 
 from __future__ import annotations
 
@@ -9,77 +9,74 @@ import signal
 import subprocess
 import sys
 from collections.abc import Sequence
-from importlib.util import find_spec
-from pathlib import Path
 
-from sparkdl.compiled import store
-from sparkdl.compiled.kernels import KERNELS
+from sparkdl.compiled.cache import LOCK_TIMEOUT_S, find_writable_folder, lock
+from sparkdl.compiled.dispatch import diagnose_numba
+from sparkdl.compiled.fingerprint import list_kernel_modules
+from sparkdl.compiled.kernels import KERNEL_DTYPES, KERNELS, Kernel
+from sparkdl.resources import available_cpus
 
 __all__ = ["compile_modules", "main"]
 
-MOST_PROCESSES = 8  # each takes 300 MB, and a quarter of a minute is no longer worth halving
-WORKER = "--worker"  # said to the processes that compile
+MAX_PROCESSES = 8  # each takes 300 MB, and more would only wait for the slowest module
+SLOWEST = ("winograd", "direct", "depthwise", "matmul")  # compiled first, so that all processes finish together
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """The command; its exit code."""
-    parser = argparse.ArgumentParser(prog="python -m sparkdl.compiled", description=(__doc__ or "").partition(": ")[2])
-    parser.add_argument("--only", choices=store.KERNEL_DTYPES, help="the kernels of one dtype; training needs float32")
-    parser.add_argument("--quiet", action="store_true", help="say nothing where there is nothing to do")
-    parser.add_argument(WORKER, action="store_true", help=argparse.SUPPRESS)
+    """Run `python -m sparkdl.compiled` and return its exit code."""
+    parser = argparse.ArgumentParser(prog="python -m sparkdl.compiled", description=__doc__)
+    parser.add_argument("--only", choices=KERNEL_DTYPES, help="compile one dtype only; training defaults to float32")
+    parser.add_argument("--quiet", action="store_true", help="print nothing if all kernels are already compiled")
+    parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args(arguments)
-    dtypes = (args.only,) if args.only else store.KERNEL_DTYPES
-    if find_spec("numba") is None:
-        print("Compiled kernels need numba: pip install 'sparkdl-train[fast]'.", file=sys.stderr)
+    dtypes = (args.only,) if args.only else KERNEL_DTYPES
+    if problem := diagnose_numba():
+        print(f"Cannot compile the kernels: {problem}", file=sys.stderr)
         return 1
     if args.worker:
         compile_modules(dtypes)
         return 0
-    if found := store.ready(*dtypes):
+    if _is_complete(dtypes):
         if not args.quiet:
-            print(f"The compiled kernels are ready in {found}.")
+            print("All kernels are already compiled.")
         return 0
-    folder = store.writable()
-    if folder not in store.folders():  # a temporary one, which no other process would find
-        print("No folder for machine code can be written. Name one in NUMBA_CACHE_DIR.", file=sys.stderr)
+    if (folder := find_writable_folder(prefer_package=True)) is None:
+        print("No kernel cache folder is writable. Set NUMBA_CACHE_DIR to a writable folder.", file=sys.stderr)
         return 1
-    print("Compiling the numerical kernels for this processor (once; about half a minute) ...", flush=True)
-    return _share_out(dtypes, folder)
-
-
-def _share_out(dtypes: Sequence[str], folder: Path) -> int:
-    """Compiles into the folder, in one process for each core."""
-    try:
-        cores = len(os.sched_getaffinity(0))
-    except AttributeError:  # not on this system
-        cores = os.cpu_count() or 1
-    command = [sys.executable, "-m", "sparkdl.compiled", WORKER, *(("--only", *dtypes) if len(dtypes) == 1 else ())]
+    print(f"Compiling the kernels for this CPU into {folder} ...", flush=True)
+    command = [sys.executable, "-m", "sparkdl.compiled", "--worker", *(("--only", args.only) if args.only else ())]
     environment = os.environ | {"NUMBA_CACHE_DIR": str(folder.parent)}
-    processes = [subprocess.Popen(command, env=environment) for _ in range(min(cores, MOST_PROCESSES))]
-    failed = [code for code in [process.wait() for process in processes] if code]
-    return 1 if failed and not store.ready(*dtypes) else 0
+    for process in [subprocess.Popen(command, env=environment) for _ in range(min(available_cpus(), MAX_PROCESSES))]:
+        process.wait()
+    return 0 if _is_complete(dtypes) else 1
 
 
 def compile_modules(dtypes: Sequence[str]) -> None:
-    """Compiles what is missing, side by side with other processes that do the same; returns when all is there.
+    """Compile all missing kernels, sharing the work with other processes that do the same.
 
-    Each takes the modules that no other has in hand, then waits for those. What a process that ended leaves undone,
-    the others do.
+    The first pass skips modules that another process has locked. The second pass waits for those modules and compiles
+    anything that a failed process left out.
     """
-    folder = store.writable()
-    for wait_s in (0.0, store.PATIENCE_S):
-        for module, dtype in ((m, d) for d in dtypes for m in store.modules()):
-            if store.is_ready(folder, module, dtype):
-                continue
-            with store.locked(f"{module}-{dtype}", wait_s) as alone:
-                if (alone or wait_s) and not store.is_ready(folder, module, dtype):
-                    importlib.import_module(module)
-                    for kernel in KERNELS:
-                        if kernel.function.__module__ == module:
+    modules = sorted(list_kernel_modules(), key=lambda name: not name.endswith(SLOWEST))
+    for timeout_s in (0.0, LOCK_TIMEOUT_S):
+        for dtype in dtypes:
+            for module in modules:
+                with lock(f"{module}-{dtype}", timeout_s) as acquired:
+                    if acquired or timeout_s:
+                        for kernel in _find_missing(module, dtype):
                             kernel.prepare(dtype)
-                    store.mark_ready(folder, module, dtype)
+
+
+def _find_missing(module: str, dtype: str) -> list[Kernel]:
+    importlib.import_module(module)
+    kernels = [k for k in KERNELS if k.function.__module__ == module and dtype in k.dtypes]
+    return [k for k in kernels if k.cache is not None and k.cache.read(k.signature(dtype)) is None]
+
+
+def _is_complete(dtypes: Sequence[str]) -> bool:
+    return not any(_find_missing(module, dtype) for module in list_kernel_modules() for dtype in dtypes)
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends all processes at once, without a word
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends all processes without a traceback
     sys.exit(main())

@@ -1,4 +1,4 @@
-"""How many cores a matrix product of NumPy takes: where it is one, compiled products take its place. And its memory."""
+"""Control the thread count of NumPy's BLAS. Compiled matrix multiplication replaces a single-threaded BLAS."""
 
 from __future__ import annotations
 
@@ -12,38 +12,38 @@ from typing import Any
 
 import numpy as np
 
-__all__ = ["alike_rows", "fill_buffer", "multiplies_alone", "multiply_alone", "multiplying_alone", "rows_are_alike"]
+__all__ = ["alike_rows", "fill_buffer", "is_batch_invariant", "multiplies_alone", "multiply_alone", "multiplying_alone"]
 
-VARIABLES = ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS")  # what a BLAS heeds when it is loaded
+THREAD_VARIABLES = ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS")  # read by the BLAS when it is loaded
 
 
-_here = threading.local()
+_thread_state = threading.local()
 
 
 @contextmanager
 def alike_rows() -> Iterator[None]:
-    """Inside, in this thread, the bits of a product's row do not depend on how many others there are.
+    """Make matrix multiplication batch-invariant in this thread, inside a `with` block.
 
-    So it is with compiled products, which then serve matrices of any size. A BLAS takes several rows together, and
-    those that are left over in another way. Without compiled kernels there is no change.
+    Each output row is then bitwise independent of the number of rows. A BLAS does not guarantee this, because it treats
+    leftover rows differently, so the compiled kernel is used for all sizes. Has no effect without compiled kernels.
     """
-    before, _here.alike = rows_are_alike(), True
+    before, _thread_state.alike = is_batch_invariant(), True
     try:
         yield
     finally:
-        _here.alike = before
+        _thread_state.alike = before
 
 
-def rows_are_alike() -> bool:
-    """Whether this thread is within `alike_rows`."""
-    return getattr(_here, "alike", False)
+def is_batch_invariant() -> bool:
+    """Return whether this thread has requested batch-invariant matrix multiplication."""
+    return getattr(_thread_state, "alike", False)
 
 
 @functools.cache
 def multiplies_alone() -> bool:
-    """Whether it takes one core: so the environment says, as Spark does for tasks of one, or `multiply_alone` has."""
+    """Return whether the BLAS uses one thread, as it does in a Spark task with one core."""
     if find_spec("threadpoolctl") is None:
-        return (os.cpu_count() or 2) == 1 or "1" in (os.environ.get(name) for name in VARIABLES)
+        return (os.cpu_count() or 2) == 1 or "1" in (os.environ.get(name) for name in THREAD_VARIABLES)
     from threadpoolctl import threadpool_info
 
     counts = [library["num_threads"] for library in threadpool_info() if library["user_api"] == "blas"]
@@ -52,13 +52,13 @@ def multiplies_alone() -> bool:
 
 @functools.cache
 def multiply_alone() -> None:
-    """From now on a product takes one core, in this process. Raises ModuleNotFoundError without threadpoolctl."""
-    _limit.__enter__()  # and never left
+    """Limit the BLAS to one thread for the rest of this process. Requires threadpoolctl."""
+    _limit.__enter__()  # deliberately never exited
 
 
 @contextmanager
 def multiplying_alone() -> Iterator[None]:
-    """Within it, in all threads, a product takes one core; then as many as before. Without threadpoolctl, no change."""
+    """Limit the BLAS to one thread, process-wide, inside a `with` block. No effect without threadpoolctl."""
     if find_spec("threadpoolctl") is None:
         yield
         return
@@ -67,17 +67,16 @@ def multiplying_alone() -> Iterator[None]:
 
 
 def fill_buffer() -> None:
-    """Multiply once, so that all of the buffer is written to which OpenBLAS copies a product's operands.
+    """Run one matrix multiplication to fault in the pages of OpenBLAS's packing buffer.
 
-    Its kernels fetch ahead of what they read. As long as nothing has been written there, each such fetch searches the
-    page tables in vain, and products with few columns take up to three times as long. Threads that multiply at the same
-    time have a buffer each.
+    OpenBLAS prefetches past the data that it reads. Each prefetch into an untouched page walks the page tables, which
+    makes narrow products up to three times slower. Concurrent threads each have their own buffer.
     """
     np.ones((64, 384), np.float32) @ np.ones((384, 768), np.float32)
 
 
-class _Limit:
-    """The limit of one core, which holds as long as anybody needs it."""
+class _SingleThreadLimit:
+    """A reference-counted context manager that limits the BLAS to one thread."""
 
     def __init__(self) -> None:
         self._lock, self._users = threading.Lock(), 0
@@ -100,4 +99,4 @@ class _Limit:
                 multiplies_alone.cache_clear()
 
 
-_limit = _Limit()
+_limit = _SingleThreadLimit()

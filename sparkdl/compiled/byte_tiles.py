@@ -1,8 +1,8 @@
-"""Tiles of products of bytes, in LLVM's terms, for processors that have AVX2 or AVX-512.
+"""LLVM intrinsics for int8 matrix multiplication tiles on AVX2 and AVX-512.
 
-An instruction multiplies unsigned by signed bytes and adds the products of two neighbours, in 16 bits (pmaddubsw); four
-such sums fit these 16 bits, if the weights are scaled so, and a second instruction (pmaddwd) adds neighbours again, in
-32 bits. So 9 instructions do what takes 16 with float32, and read a quarter of the bytes.
+pmaddubsw multiplies unsigned by signed bytes and adds adjacent products in 16 bits. The weights are scaled so that four
+such sums still fit 16 bits; pmaddwd then adds adjacent sums in 32 bits. This takes 9 instructions where float32 takes
+16, and reads a quarter of the bytes.
 """
 
 from __future__ import annotations
@@ -11,10 +11,12 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
+from sparkdl.compiled.fingerprint import cpu_features
+
 __all__ = ["COLUMNS", "GROUP", "byte_tile", "register_bytes"]
 
-COLUMNS, GROUP = 16, 16  # of a tile, and terms that are added at a time
-INSTRUCTIONS = {  # by the bytes of a register
+COLUMNS, GROUP = 16, 16  # columns per tile, and products accumulated per iteration
+INSTRUCTIONS = {  # by register size in bytes
     32: ("llvm.x86.avx2.pmadd.ub.sw", "llvm.x86.avx2.pmadd.wd"),
     64: ("llvm.x86.avx512.pmaddubs.w.512", "llvm.x86.avx512.pmaddw.d.512"),
 }
@@ -22,41 +24,36 @@ INSTRUCTIONS = {  # by the bytes of a register
 
 @functools.cache
 def register_bytes() -> int:
-    """Bytes of the registers whose instructions serve here; 0 where there are none."""
-    from llvmlite import binding
-    from numba import config
-
-    chosen = str(getattr(config, "CPU_FEATURES", None) or "")
-    features = binding.get_host_cpu_features()
-    has = [name for name in ("avx512bw", "avx2") if (f"+{name}" in chosen if chosen else features.get(name))]
-    return {"avx512bw": 64, "avx2": 32}[has[0]] if has else 0
+    """Return the register size for int8 instructions: 64 for AVX-512, 32 for AVX2, otherwise 0."""
+    return 64 if "avx512bw" in cpu_features() else 32 if "avx2" in cpu_features() else 0
 
 
 def byte_tile(rows: int) -> Callable[..., None]:
-    """A function tile(a, b, c, d, e, count) for kernels, which computes `rows` times 16 entries of a product:
+    """Build the intrinsic tile(a, b, c, d, e, count), which computes `rows` x 16 entries of an int8 product.
 
         Y[c0 + t ct + f] = (S[t, f] - zero[t] totals[f]) step[t] scale[f] + bias[f]
         S[t, f] = sum_k A[a0 + t at + k] B[b0 + 64 (k // 4) + 4 f + k % 4], k < 16 count
 
-    a = (A, a0, at) unsigned and b = (B, b0) signed bytes, c = (Y, c0, ct), d = (step, zero, t0) from t0 on, e = (E, f0)
-    with scale, totals and bias in its rows, from f0 on. All arrays but E have one axis.
+    a = (A, a0, at) holds unsigned bytes and b = (B, b0) signed bytes. c = (Y, c0, ct) is the output.
+    d = (step, zero, t0) holds the rows' quantization parameters, starting at t0. e = (E, f0, stride) holds scale,
+    totals and bias as three rows, starting at column f0. All arrays are 1-D.
     """
     from numba import types
     from numba.extending import intrinsic
 
-    def typed(context: Any, a: Any, b: Any, c: Any, d: Any, e: Any, count: Any) -> Any:
+    def infer_types(context: Any, a: Any, b: Any, c: Any, d: Any, e: Any, count: Any) -> Any:
         def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-            _Tile(context, builder, signature, rows).emit(*args)
+            _TileEmitter(context, builder, signature, rows).emit(*args)
             return context.get_dummy_value()
 
         return types.void(a, b, c, d, e, count), generate
 
-    made: Callable[..., None] = intrinsic(typed)
-    return made
+    operation: Callable[..., None] = intrinsic(infer_types)
+    return operation
 
 
-class _Tile:
-    """The code of a tile in LLVM's terms: t counts its rows, q the registers that a strip's 16 columns take."""
+class _TileEmitter:
+    """Emit LLVM IR for one int8 tile. `t` indexes its rows and `q` the registers that hold 16 columns."""
 
     def __init__(self, context: Any, builder: Any, signature: Any, rows: int) -> None:
         from llvmlite import ir
@@ -70,64 +67,64 @@ class _Tile:
         )
 
     def emit(self, a: Any, b: Any, c: Any, d: Any, e: Any, count: Any) -> None:
-        """Sums stay in registers from the first group of products to the last."""
+        """Emit the multiply-add loop, which keeps all accumulators in registers."""
         from numba.core import cgutils
 
         builder, ir = self.builder, self.ir
-        (pa, a0, at), (pb, b0) = self._operand(0, a), self._operand(1, b)
+        (pa, a0, at), (pb, b0) = self._unpack_operand(0, a), self._unpack_operand(1, b)
         places = [(t, q) for t in range(self.rows) for q in range(self.parts)]
         sums = {place: cgutils.alloca_once(builder, self.ints_of) for place in places}
         for place in sums.values():
             builder.store(ir.Constant(self.ints_of, [0] * self.ints_of.count), place)
         with cgutils.for_range(builder, count) as group:
-            fours = [self._sum(a0, group.index, GROUP, k) for k in range(0, GROUP, 4)]
+            fours = [self._offset(a0, group.index, GROUP, k) for k in range(0, GROUP, 4)]
             factors = [
                 [
-                    self._load(pb, self._sum(b0, group.index, GROUP * COLUMNS, COLUMNS * k + here), self.ints_of)
+                    self._load(pb, self._offset(b0, group.index, GROUP * COLUMNS, COLUMNS * k + here), self.ints_of)
                     for k in range(0, GROUP, 4)
                 ]
                 for here in range(0, 4 * COLUMNS, self.bytes)
             ]
             for t in range(self.rows):
                 row = builder.mul(self.index(t), at)
-                xs = [self._everywhere(self._load(pa, builder.add(place, row), self.int)) for place in fours]
+                xs = [self._broadcast(self._load(pa, builder.add(place, row), self.int)) for place in fours]
                 for q, others in enumerate(factors):
                     self._add_products(sums[t, q], xs, others)
-        self._finish(sums, c, d, e)
+        self._dequantize(sums, c, d, e)
 
-    def _finish(self, sums: dict[tuple[int, int], Any], c: Any, d: Any, e: Any) -> None:
-        """What the sums are in the inputs' and the weights' own units."""
+    def _dequantize(self, sums: dict[tuple[int, int], Any], c: Any, d: Any, e: Any) -> None:
+        """Dequantize the integer accumulators, add the bias and store the results."""
         (pc, c0, ct), (steps, zeros, t0), (pe, f0, line) = (
-            self._operand(place, value) for place, value in ((2, c), (3, d), (4, e))
+            self._unpack_operand(place, value) for place, value in ((2, c), (3, d), (4, e))
         )
         builder, number = self.builder, self.context.get_value_type(self.signature.args[2][0].dtype)
         numbers_of = self.ir.VectorType(number, self.bytes // 4)
         for (t, q), place in sums.items():
             f, row = self.index(q * self.bytes // 4), builder.add(t0, self.index(t))
-            step, zero = (self._everywhere(self._load(each, row, number)) for each in (steps, zeros))
+            step, zero = (self._broadcast(self._load(each, row, number)) for each in (steps, zeros))
             scale, total, bias = (
                 self._load(pe, builder.add(builder.add(f0, f), builder.mul(line, self.index(i))), numbers_of)
                 for i in range(3)
             )
-            found = builder.sitofp(builder.load(place), numbers_of)
-            found = builder.fsub(found, builder.fmul(zero, total))
-            found = builder.fadd(builder.fmul(found, builder.fmul(step, scale)), bias)
+            output = builder.sitofp(builder.load(place), numbers_of)
+            output = builder.fsub(output, builder.fmul(zero, total))
+            output = builder.fadd(builder.fmul(output, builder.fmul(step, scale)), bias)
             where = builder.gep(pc, [builder.add(builder.add(c0, builder.mul(self.index(t), ct)), f)])
-            builder.store(found, builder.bitcast(where, numbers_of.as_pointer()), align=1)
+            builder.store(output, builder.bitcast(where, numbers_of.as_pointer()), align=1)
 
     def _add_products(self, place: Any, xs: list[Any], factors: list[Any]) -> None:
-        """Add to each of the sums at `place` its products of a group."""
+        """Add one group of products to the accumulator at `place`."""
         builder = self.builder
         pairs = [
-            self._neighbours(0, self.shorts_of, *(builder.bitcast(v, self.bytes_of) for v in operands))
+            self._multiply_add_pairs(0, self.shorts_of, *(builder.bitcast(v, self.bytes_of) for v in operands))
             for operands in zip(xs, factors, strict=True)
         ]
         ones = self.ir.Constant(self.shorts_of, [1] * self.shorts_of.count)
-        group = self._neighbours(1, self.ints_of, functools.reduce(builder.add, pairs), ones)
+        group = self._multiply_add_pairs(1, self.ints_of, functools.reduce(builder.add, pairs), ones)
         builder.store(builder.add(builder.load(place), group), place)
 
-    def _neighbours(self, which: int, result: Any, a: Any, b: Any) -> Any:
-        """a[2i] b[2i] + a[2i + 1] b[2i + 1], by one of the two instructions or, without them, as it stands here."""
+    def _multiply_add_pairs(self, which: int, result: Any, a: Any, b: Any) -> Any:
+        """Emit a[2i] b[2i] + a[2i + 1] b[2i + 1], as one instruction if available and as portable IR otherwise."""
         from numba.core import cgutils
 
         if self.instructions:
@@ -141,8 +138,8 @@ class _Tile:
         places = (self.ir.Constant(lanes, list(range(first, a.type.count, 2))) for first in (0, 1))
         return self.builder.add(*(self.builder.shuffle_vector(products, unset, each) for each in places))
 
-    def _operand(self, place: int, value: Any) -> list[Any]:
-        """An operand's members, of arrays where their memory lies."""
+    def _unpack_operand(self, place: int, value: Any) -> list[Any]:
+        """Unpack an operand tuple, replacing each array by its data pointer."""
         from numba.core import cgutils
 
         kinds, members = self.signature.args[place], cgutils.unpack_tuple(self.builder, value)
@@ -151,14 +148,14 @@ class _Tile:
             for kind, member in zip(kinds, members, strict=True)
         ]
 
-    def _sum(self, start: Any, count: Any, step: int, more: int) -> Any:
+    def _offset(self, start: Any, count: Any, step: int, more: int) -> Any:
         return self.builder.add(start, self.builder.add(self.builder.mul(count, self.index(step)), self.index(more)))
 
     def _load(self, memory: Any, place: Any, kind: Any) -> Any:
         return self.builder.load(self.builder.bitcast(self.builder.gep(memory, [place]), kind.as_pointer()), align=1)
 
-    def _everywhere(self, value: Any) -> Any:
-        """A number in all lanes."""
+    def _broadcast(self, value: Any) -> Any:
+        """Broadcast a scalar to all lanes of a vector."""
         kind, lanes = (self.ir.VectorType(each, self.bytes // 4) for each in (value.type, self.int))
         unset = self.ir.Constant(kind, self.ir.Undefined)
         first = self.builder.insert_element(unset, value, self.int(0))

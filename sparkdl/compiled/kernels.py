@@ -1,6 +1,7 @@
-"""What kernels are made of: plain loops over arrays and numbers, whose annotations say what they are compiled for.
+"""Decorators and argument annotations for writing numba kernels.
 
-A kernel's arrays and the numbers marked `Real` have one dtype, float32 or float64; arrays are contiguous, in C order.
+A kernel is a plain loop over C-contiguous arrays. All of its `Real` arguments share one dtype, float32 or float64. The
+annotations give the signature for ahead-of-time compilation.
 """
 
 from __future__ import annotations
@@ -12,11 +13,14 @@ from typing import Any, TypeVar, cast
 
 import numpy as np
 
-from sparkdl.compiled import store
-from sparkdl.compiled.twins import served
+from sparkdl._typing import Array
+from sparkdl.compiled.cache import KernelCache
+from sparkdl.compiled.fingerprint import hash_source
+from sparkdl.compiled.jit import create_dispatcher
 
 __all__ = [
     "KERNELS",
+    "KERNEL_DTYPES",
     "Bool1",
     "Byte2",
     "Double1",
@@ -31,16 +35,18 @@ __all__ = [
     "Real4",
     "Real6",
     "exact_kernel",
+    "flat_view",
+    "float32_kernel",
     "inline",
     "kernel",
-    "memory",
-    "single_kernel",
-    "takes",
+    "supports_dtypes",
 ]
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-# Annotations: the axes of an array, and what its entries are where they are not of the kernel's dtype.
+KERNEL_DTYPES = ("float32", "float64")
+
+# Each annotation names the element type and the number of axes. `Real` stands for the kernel's floating-point dtype.
 Real = Any
 Real1 = np.ndarray[Any, np.dtype[Any]]
 Real2 = np.ndarray[Any, np.dtype[Any]]
@@ -53,86 +59,117 @@ Byte2 = np.ndarray[Any, np.dtype[Any]]
 Bool1 = np.ndarray[Any, np.dtype[Any]]
 Index1 = np.ndarray[Any, np.dtype[Any]]
 Index2 = np.ndarray[Any, np.dtype[Any]]
-ENTRIES = {"Double": "float64", "Byte": "uint8", "Bool": "bool", "Index": "int64"}
+ELEMENT_TYPES = {"Double": "float64", "Byte": "uint8", "Bool": "bool", "Index": "int64"}
 
-# Sums may be taken in another order, so that they fill vector registers; NaN and infinities keep their meaning.
+# Allow reordering sums so that they vectorize, but preserve NaN and infinity.
 FAST_MATH = {"arcp", "contract", "nsz", "reassoc"}
 
-KERNELS: list[Kernel] = []  # of all modules imported so far
+KERNELS: list[Kernel] = []  # the kernels of all modules imported so far
 
 
 @dataclass(frozen=True)
 class Kernel:
-    """A compiled function. It never writes to what it only reads."""
+    """A function that numba compiles on its first call. It must not write to its input-only arrays."""
 
     function: Callable[..., Any]
     exact: bool
     dtypes: tuple[str, ...]
+    cache: KernelCache | None = None
 
     def __call__(self, *args: Any) -> Any:
-        """Runs it; its machine code is loaded on the first call, or made where there is none."""
-        return self.compiled(*map(_open, args))
+        """Run the kernel, first loading or compiling its machine code if necessary."""
+        return self.compiled(*map(_as_writable, args))
 
     @cached_property
     def compiled(self) -> Any:
-        """What numba makes of it."""
-        return _dispatcher(self.function, fastmath=False if self.exact else FAST_MATH)
+        """The numba dispatcher of this kernel."""
+        fastmath = False if self.exact else FAST_MATH
+        return create_dispatcher(self.function, self.cache, nogil=True, error_model="numpy", fastmath=fastmath)
 
     def prepare(self, dtype: str) -> None:
-        """Loads or makes its machine code for a dtype; there is none to make for a dtype that it does not serve."""
+        """Load or compile the machine code for `dtype`. Do nothing if the kernel does not support that dtype."""
         if dtype in self.dtypes:
             self.compiled.compile(self.signature(dtype))
 
     def signature(self, dtype: str) -> tuple[Any, ...]:
-        """The types of its arguments."""
+        """Return the numba types of the kernel's arguments for `dtype`."""
         names = [text for name, text in self.function.__annotations__.items() if name != "return"]
         return tuple(_numba_type(text, dtype) for text in names)
 
 
 def kernel(function: F) -> F:
-    """Makes a kernel of a function."""
-    return _registered(function)
+    """Turn a function into a numba kernel for float32 and float64, with fast-math optimizations.
+
+    Args:
+        function: A function with arguments annotated as `Real1`, `Index2`, `int` and so on.
+
+    Returns:
+        A callable that compiles the function on first use and releases the GIL while it runs.
+    """
+    return _register(function)
 
 
 def exact_kernel(function: F) -> F:
-    """A kernel that rounds as its lines say, on every processor: replicas that compute alike stay alike."""
-    return _registered(function, exact=True)
+    """Turn a function into a numba kernel without fast-math, so that it rounds identically on every CPU.
+
+    Args:
+        function: A function annotated as for `kernel`.
+
+    Returns:
+        The kernel.
+    """
+    return _register(function, exact=True)
 
 
-def single_kernel(function: F) -> F:
-    """A kernel in float32 only."""
-    return _registered(function, dtypes=("float32",))
+def float32_kernel(function: F) -> F:
+    """Turn a function into a numba kernel for float32 only.
+
+    Args:
+        function: A function annotated as for `kernel`.
+
+    Returns:
+        The kernel.
+    """
+    return _register(function, dtypes=("float32",))
 
 
 def inline(function: F) -> F:
-    """A function that kernels call, and that becomes part of them."""
+    """Compile a helper function into the kernels that call it.
+
+    Args:
+        function: The helper. Its qualified name must be unique, because the linker merges symbols of the same name.
+
+    Returns:
+        A numba function that kernels can call.
+    """
     import numba
 
     return cast(F, numba.njit(fastmath=FAST_MATH, error_model="numpy")(function))
 
 
-def takes(*arrays: np.ndarray[Any, np.dtype[Any]]) -> bool:
-    """Whether kernels serve these arrays: all float32 or all float64, and their machine code is ready."""
+def supports_dtypes(*arrays: Array) -> bool:
+    """Check whether kernels support the dtypes of the given arrays.
+
+    Args:
+        *arrays: One or more arrays.
+
+    Returns:
+        True if the arrays are all float32 or all float64, in native byte order.
+    """
     dtype = arrays[0].dtype
     for array in arrays[1:]:
         if array.dtype is not dtype and array.dtype != dtype:
             return False
-    # Where no twin is in use, only who calls one directly asks, and wants it.
-    return dtype.char in (served() or "fd") and dtype.isnative
+    return dtype.char in "fd" and dtype.isnative
 
 
-def _registered(function: F, exact: bool = False, dtypes: tuple[str, ...] = store.KERNEL_DTYPES) -> F:
-    made = Kernel(function, exact, dtypes)
-    KERNELS.append(made)
-    return cast(F, made)
-
-
-def _dispatcher(function: Callable[..., Any], **options: Any) -> Any:
-    import numba
-
-    made = numba.njit(nogil=True, error_model="numpy", **options)(function)
-    store.keep(made)
-    return made
+def _register(function: F, exact: bool = False, dtypes: tuple[str, ...] = KERNEL_DTYPES) -> F:
+    module, cache = function.__module__, None
+    if module.startswith("sparkdl."):  # hash now, in case the package is upgraded before the first call
+        cache = KernelCache(f"{module}.{function.__qualname__}-{hash_source(module)}")
+    wrapper = Kernel(function, exact, dtypes, cache)
+    KERNELS.append(wrapper)
+    return cast(F, wrapper)
 
 
 def _numba_type(text: str, dtype: str) -> Any:
@@ -142,30 +179,37 @@ def _numba_type(text: str, dtype: str) -> Any:
         return numba.int64
     if text == "Real":
         return getattr(numba, dtype)
-    entry, axes = ENTRIES.get(text[:-1], dtype), int(text[-1])
+    entry, axes = ELEMENT_TYPES.get(text[:-1], dtype), int(text[-1])
     return numba.types.Array(numba.from_dtype(np.dtype(entry)), axes, "C")
 
 
-def _open(arg: Any) -> Any:
-    """An array marked read-only as one that is not: numba would compile the kernel once more for it."""
+def _as_writable(arg: Any) -> Any:
+    """Return a writable view of a read-only array, so that numba does not compile a second signature for it."""
     if isinstance(arg, np.ndarray) and not arg.flags.writeable:
-        return np.asarray(_Opened(arg))
+        return np.asarray(_WritableView(arg))
     return arg
 
 
-def memory(array: np.ndarray[Any, np.dtype[Any]]) -> np.ndarray[Any, np.dtype[Any]]:
-    """All memory from the array's first entry to its last, along one axis, open to kernels. No stride is negative."""
+def flat_view(array: Array) -> Array:
+    """Expose the memory of a strided array to a kernel that does its own index arithmetic.
+
+    Args:
+        array: An array without negative strides.
+
+    Returns:
+        A writable 1-D view from the array's first element to its last, including any gaps.
+    """
     flags = array.flags
     if (flags.c_contiguous or flags.f_contiguous) and flags.writeable:
         return (array if flags.c_contiguous else array.T).reshape(-1)
-    steps = sum((n - 1) * step for n, step in zip(array.shape, array.strides, strict=True))
-    return np.asarray(_Opened(array, shape=(steps // array.itemsize + 1,), strides=None))
+    span_bytes = sum((n - 1) * step for n, step in zip(array.shape, array.strides, strict=True))
+    return np.asarray(_WritableView(array, shape=(span_bytes // array.itemsize + 1,), strides=None))
 
 
-class _Opened:
-    """The memory of an array under NumPy's array interface, which says that it may be written."""
+class _WritableView:
+    """Expose an array's memory as writable through NumPy's array interface."""
 
-    def __init__(self, array: np.ndarray[Any, np.dtype[Any]], **changes: Any) -> None:
-        place, _ = array.__array_interface__["data"]
+    def __init__(self, array: Array, **changes: Any) -> None:
+        address, _ = array.__array_interface__["data"]
         self.array = array
-        self.__array_interface__ = array.__array_interface__ | {"data": (place, False)} | changes
+        self.__array_interface__ = array.__array_interface__ | {"data": (address, False)} | changes

@@ -8,7 +8,7 @@ from __future__ import annotations
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import twin
+from sparkdl.compiled import dispatch_to
 
 __all__ = [
     "arctan",
@@ -36,13 +36,13 @@ __all__ = [
 ]
 
 
-@twin("sparkdl.ops.fast.activation")
+@dispatch_to("sparkdl.ops.fast.activation")
 def relu(x: Array, out: Array | None = None) -> Array:
     """y = max(x, 0), in `out` if there is one, which may be x itself; NaN stays NaN."""
     return np.maximum(x, 0, out=out)
 
 
-@twin("sparkdl.ops.fast.activation")
+@dispatch_to("sparkdl.ops.fast.activation")
 def relu_grad(y: Array, dy: Array) -> Array:
     """dx = dy where y > 0, else 0: at the kink the derivative is taken as 0."""
     return dy * (y > 0)
@@ -53,14 +53,14 @@ def tanh(x: Array) -> Array:
     return np.tanh(x)
 
 
-@twin("sparkdl.ops.fast.activation")
+@dispatch_to("sparkdl.ops.fast.activation")
 def tanh_grad(y: Array, dy: Array) -> Array:
     """dx = dy (1 - y^2)."""
     dx: Array = dy * (1 - y * y)
     return dx
 
 
-@twin("sparkdl.ops.fast.activation")
+@dispatch_to("sparkdl.ops.fast.activation")
 def sigmoid(x: Array) -> Array:
     """y = 1 / (1 + e^-x), from e^-|x|: never overflows, and keeps its relative precision down to the smallest y."""
     e = np.exp(-np.abs(x))
@@ -68,14 +68,14 @@ def sigmoid(x: Array) -> Array:
     return y
 
 
-@twin("sparkdl.ops.fast.activation")
+@dispatch_to("sparkdl.ops.fast.activation")
 def sigmoid_grad(y: Array, dy: Array) -> Array:
     """dx = dy y (1 - y)."""
     dx: Array = dy * y * (1 - y)
     return dx
 
 
-@twin("sparkdl.ops.fast.activation")
+@dispatch_to("sparkdl.ops.fast.activation")
 def log1pexp(x: Array) -> Array:
     """y = log(1 + e^x) = max(x, 0) + log(1 + e^-|x|), the softplus; its derivative is the sigmoid."""
     return np.maximum(x, 0) + np.log1p(np.exp(-np.abs(x)))
@@ -87,42 +87,42 @@ def softplus_grad(y: Array, dy: Array) -> Array:
     return dx
 
 
-@twin("sparkdl.ops.fast.activation")
+@dispatch_to("sparkdl.ops.fast.activation")
 def leaky_relu(x: Array, slope: float) -> Array:
     """y = x where x > 0, else slope x."""
     y: Array = np.where(x > 0, x, slope * x)
     return y
 
 
-@twin("sparkdl.ops.fast.activation")
+@dispatch_to("sparkdl.ops.fast.activation")
 def leaky_relu_grad(y: Array, dy: Array, slope: float) -> Array:
     """dx = dy where y > 0, else slope dy; slope >= 0, so that y has the sign of x."""
     dx: Array = np.where(y > 0, dy, slope * dy)
     return dx
 
 
-@twin("sparkdl.ops.fast.activation")
+@dispatch_to("sparkdl.ops.fast.activation")
 def elu(x: Array, alpha: float) -> Array:
     """y = x where x > 0, else alpha (e^x - 1)."""
     y: Array = np.where(x > 0, x, alpha * np.expm1(np.minimum(x, 0)))
     return y
 
 
-@twin("sparkdl.ops.fast.activation")
+@dispatch_to("sparkdl.ops.fast.activation")
 def elu_grad(y: Array, dy: Array, alpha: float) -> Array:
     """dx = dy where y > 0, else dy (y + alpha)."""
     dx: Array = np.where(y > 0, dy, dy * (y + alpha))
     return dx
 
 
-@twin("sparkdl.ops.fast.activation")
+@dispatch_to("sparkdl.ops.fast.activation")
 def silu(x: Array) -> tuple[Array, Array]:
     """y = x s, and s = 1 / (1 + e^-x)."""
     s = sigmoid(x)
     return x * s, s
 
 
-@twin("sparkdl.ops.fast.activation")
+@dispatch_to("sparkdl.ops.fast.activation")
 def silu_grad(x: Array, s: Array, dy: Array) -> Array:
     """dx = dy s (1 + x (1 - s))."""
     dx: Array = dy * (s * (1 + x * (1 - s)))

@@ -9,7 +9,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.ops.pool import max_pool, max_pool_grad
-from sparkdl.ops.resample import along_axes
+from sparkdl.ops.resample import resample_separable
 from sparkdl.ops.window import Pair, Window
 
 __all__ = ["adaptive_avg", "adaptive_avg_grad", "adaptive_max", "adaptive_max_grad", "bounds"]
@@ -23,12 +23,12 @@ def bounds(size: int, out: int) -> tuple[Array, Array]:
 
 def adaptive_avg(x: Array, out: Pair) -> Array:
     """y: the mean of each window, as a linear map along each axis."""
-    return along_axes(x, _shares(x.shape[1], out[0], x), _shares(x.shape[2], out[1], x))
+    return resample_separable(x, _shares(x.shape[1], out[0], x), _shares(x.shape[2], out[1], x))
 
 
 def adaptive_avg_grad(dy: Array, size: Pair) -> Array:
     """dy (N, *out, C), size = (H, W) -> dx."""
-    return along_axes(dy, _shares(size[0], dy.shape[1], dy).T, _shares(size[1], dy.shape[2], dy).T)
+    return resample_separable(dy, _shares(size[0], dy.shape[1], dy).T, _shares(size[1], dy.shape[2], dy).T)
 
 
 def adaptive_max(x: Array, out: Pair) -> tuple[Array, Array]:

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import twin
+from sparkdl.compiled import dispatch_to
 
 __all__ = ["attention", "attention_grad", "scores_grad", "to_probabilities"]
 
@@ -54,7 +54,7 @@ def attention_grad(q: Array, k: Array, v: Array, P: Array, dy: Array, dq: Array,
         np.matmul(S.transpose(0, 1, 3, 2), q[rows], out=dk[rows])
 
 
-@twin("sparkdl.ops.fast.softmax")
+@dispatch_to("sparkdl.ops.fast.softmax")
 def to_probabilities(S: Array, scale: float) -> None:
     """S (..., T) <- softmax(scale S), in place; 0 throughout a row that is -inf throughout."""
     top = S.max(axis=-1, keepdims=True)
@@ -67,7 +67,7 @@ def to_probabilities(S: Array, scale: float) -> None:
     S /= total
 
 
-@twin("sparkdl.ops.fast.softmax")
+@dispatch_to("sparkdl.ops.fast.softmax")
 def scores_grad(S: Array, P: Array, scale: float) -> None:
     """S <- scale P (S - <S, P>), in place: from the gradient of the probabilities P (..., T) to that of the scores."""
     S -= np.einsum("nhqk,nhqk->nhq", S, P)[..., None]

@@ -21,8 +21,8 @@ from collections.abc import Iterator
 import numpy as np
 
 from sparkdl._typing import Array, Shape
-from sparkdl.compiled import enabled, twin
-from sparkdl.compiled.blas import rows_are_alike
+from sparkdl.compiled import dispatch_to, enabled
+from sparkdl.compiled.blas import is_batch_invariant
 from sparkdl.ops.depthwise import depthwise, depthwise_grad_data, depthwise_grad_weights
 from sparkdl.ops.matmul import add_matmul, matmul
 from sparkdl.ops.phases import Phase, phases
@@ -89,7 +89,7 @@ def conv2d_grad_data(dy: Array, W: Array, size: Pair, win: Window, groups: int =
 
 def _scatters(out: Shape, filters: Shape, size: Pair, win: Window) -> bool:
     """Whether dx is cheaper by scattering kh kw C elements for each output than by gathering kh kw F for each input."""
-    n, c, f = 1 if rows_are_alike() else max(1, out[0]), filters[2], filters[3]
+    n, c, f = 1 if is_batch_invariant() else max(1, out[0]), filters[2], filters[3]
     gathered = math.prod(size) // math.prod(win.stride) * f + 2 * c * f // n  # and the filters must be turned over
     return win.kernel != (1, 1) and min(map(min, win.pads)) >= 0 and out[1] * out[2] * c < gathered
 
@@ -107,7 +107,7 @@ def _grad_by_rows(dy: Array, W: Array, size: Pair, win: Window) -> Array:
     return dx
 
 
-@twin("sparkdl.ops.fast.conv")
+@dispatch_to("sparkdl.ops.fast.conv")
 def scatter_rows(rows: Array, shape: Shape, win: Window) -> Array:
     """The adjoint of gathering: rows (T, kh*kw*C) added up where they lie in an image (n, H, W, C) = shape."""
     n, height, width, c = shape
@@ -157,7 +157,7 @@ def _im2row(x: Array, out_shape: Shape, win: Window, groups: int) -> Iterator[tu
         yield block, gather_rows(seen, win, groups, buffer[:size])
 
 
-@twin("sparkdl.ops.fast.conv")
+@dispatch_to("sparkdl.ops.fast.conv")
 def gather_rows(seen: Array, win: Window, groups: int, buffer: Array) -> Array:
     """The windows over seen (n, h, w, C) as rows (groups, T, kh*kw*C/groups), in the buffer where they must move."""
     found = windows(seen, win)

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from sparkdl._typing import Array, Shape
-from sparkdl.compiled import twin
+from sparkdl.compiled import dispatch_to
 from sparkdl.ops.window import Block, Pair, Window, blocks, patch, taps, windows
 
 __all__ = ["depthwise", "depthwise_grad_data", "depthwise_grad_weights"]
@@ -18,7 +18,7 @@ __all__ = ["depthwise", "depthwise_grad_data", "depthwise_grad_weights"]
 BLOCK_ELEMENTS = 1 << 17  # of outputs
 
 
-@twin("sparkdl.ops.fast.depthwise")
+@dispatch_to("sparkdl.ops.fast.depthwise")
 def depthwise(x: Array, filters: Array, win: Window) -> Array:
     """y in the dtype of the filters."""
     y = np.empty((len(x), *win.out_size((x.shape[1], x.shape[2])), x.shape[3]), filters.dtype)
@@ -27,7 +27,7 @@ def depthwise(x: Array, filters: Array, win: Window) -> Array:
     return y
 
 
-@twin("sparkdl.ops.fast.depthwise")
+@dispatch_to("sparkdl.ops.fast.depthwise")
 def depthwise_grad_weights(x: Array, dy: Array, win: Window) -> Array:
     """The gradient of the filters (kh, kw, C)."""
     total = np.zeros((*win.kernel, x.shape[3]), dy.dtype)
@@ -36,7 +36,7 @@ def depthwise_grad_weights(x: Array, dy: Array, win: Window) -> Array:
     return total
 
 
-@twin("sparkdl.ops.fast.depthwise")
+@dispatch_to("sparkdl.ops.fast.depthwise")
 def depthwise_grad_data(dy: Array, filters: Array, size: Pair, win: Window) -> Array:
     """The gradient of x (N, H, W, C); size = (H, W)."""
     dx, kw = np.zeros((len(dy), *size, dy.shape[3]), filters.dtype), win.kernel[1]

@@ -21,7 +21,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from sparkdl._typing import Array, Shape
-from sparkdl.compiled import enabled, twin
+from sparkdl.compiled import dispatch_to, enabled
 from sparkdl.ops.conv import conv2d_grad_data
 from sparkdl.ops.phases import phases
 from sparkdl.ops.window import Block, Pair, Window, blocks, patch
@@ -65,7 +65,7 @@ def direct_grad_data(dy: Array, W: Array, size: Pair, win: Window) -> Array:
     return dx
 
 
-@twin("sparkdl.ops.fast.direct")
+@dispatch_to("sparkdl.ops.fast.direct")
 def correlate(x: Array, W: Array, win: Window, b: Array | None, y: Array, first: Pair, step: Pair, size: Pair) -> Array:
     """The convolution, of `size` = (OH, OW), into the pixels first, first + step, ... of y (N, ..., ..., F); returns y.
 
@@ -84,7 +84,7 @@ def correlate(x: Array, W: Array, win: Window, b: Array | None, y: Array, first:
     return y
 
 
-@twin("sparkdl.ops.fast.direct")
+@dispatch_to("sparkdl.ops.fast.direct")
 def direct_grad_weights(x: Array, dy: Array, win: Window) -> Array:
     """x (N, H, W, C), dy (N, OH, OW, F) -> dW (kh, kw, C, F)."""
     c, f = x.shape[3], dy.shape[3]

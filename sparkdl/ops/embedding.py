@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import twin
+from sparkdl.compiled import dispatch_to
 
 __all__ = ["embed", "embed_grad"]
 
@@ -15,7 +15,7 @@ def embed(table: Array, at: Array) -> Array:
     return table.take(at, axis=0)
 
 
-@twin("sparkdl.ops.fast.embedding")
+@dispatch_to("sparkdl.ops.fast.embedding")
 def embed_grad(dtable: Array, at: Array, drows: Array) -> None:
     """dtable[v] += the sum of drows[m] over all m with at[m] = v, in place; rows that no index names are not touched.
 

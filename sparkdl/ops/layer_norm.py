@@ -13,7 +13,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import twin
+from sparkdl.compiled import dispatch_to
 
 __all__ = ["group_norm", "group_norm_grad", "layer_norm", "layer_norm_grad", "rms_norm", "rms_norm_grad"]
 
@@ -21,7 +21,7 @@ __all__ = ["group_norm", "group_norm_grad", "layer_norm", "layer_norm_grad", "rm
 BLOCK_ELEMENTS = 1 << 16
 
 
-@twin("sparkdl.ops.fast.layer_norm")
+@dispatch_to("sparkdl.ops.fast.layer_norm")
 def layer_norm(x: Array, gamma: Array, beta: Array, eps: float) -> tuple[Array, Array, Array]:
     """y = gamma (x - mean) inv + beta, and mean, inv; over the last axis of x (R, D)."""
     y, mean, inv = np.empty_like(x), np.empty((len(x), 1), x.dtype), np.empty((len(x), 1), x.dtype)
@@ -38,7 +38,7 @@ def layer_norm(x: Array, gamma: Array, beta: Array, eps: float) -> tuple[Array, 
     return y, mean, inv
 
 
-@twin("sparkdl.ops.fast.layer_norm")
+@dispatch_to("sparkdl.ops.fast.layer_norm")
 def layer_norm_grad(x: Array, dy: Array, gamma: Array, mean: Array, inv: Array) -> tuple[Array, Array, Array]:
     """dx, dgamma, dbeta (D,). With h = (x - mean) inv and d = gamma dy:
 
@@ -59,7 +59,7 @@ def layer_norm_grad(x: Array, dy: Array, gamma: Array, mean: Array, inv: Array) 
     return dx, dgamma, dbeta
 
 
-@twin("sparkdl.ops.fast.layer_norm")
+@dispatch_to("sparkdl.ops.fast.layer_norm")
 def group_norm(x: Array, groups: int, gamma: Array, beta: Array, eps: float) -> tuple[Array, Array, Array]:
     """y = gamma (x - mean) inv + beta, and mean, inv; over the pixels and channels of each group of x (N, P, C)."""
     y, shape = np.empty_like(x), (len(x), 1, x.shape[2])
@@ -74,7 +74,7 @@ def group_norm(x: Array, groups: int, gamma: Array, beta: Array, eps: float) -> 
     return y, mean, inv
 
 
-@twin("sparkdl.ops.fast.layer_norm")
+@dispatch_to("sparkdl.ops.fast.layer_norm")
 def group_norm_grad(
     x: Array, dy: Array, groups: int, gamma: Array, mean: Array, inv: Array
 ) -> tuple[Array, Array, Array]:

@@ -1,8 +1,7 @@
-"""Sums per channel, and batch normalisation built on them.
+"""Per-channel sums and batch normalization.
 
-x, y, dy, dx (N, ..., C); channel c is summed over all other axes, n values in all. What later meets other rows is
-returned as *sums* in float64, which add up over blocks and over shards: a synchronised normalisation has only to
-reduce them between two of these functions.
+x, y, dy and dx have shape (N, ..., C), and each channel is reduced over its n values. Statistics are returned as
+float64 sums, so synchronized batch normalization only needs an allreduce between two of these functions.
 """
 
 from __future__ import annotations
@@ -13,65 +12,65 @@ from collections.abc import Iterator
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import twin
+from sparkdl.compiled import dispatch_to
 
 __all__ = [
     "batch_norm",
     "batch_norm_grad",
     "batch_norm_grad_sums",
     "channel_sum",
-    "fold",
     "mean_var",
     "moment_sums",
-    "repeat",
-    "unfold",
+    "sum_per_channel",
+    "tile_channels",
+    "widen_rows",
 ]
 
 
 Gate = tuple[Array, Array]
 
-ROW_ELEMENTS = 1024  # pixels are taken together up to rows of this length: NumPy is slow on short ones
+ROW_ELEMENTS = 1024  # pixels are merged into rows of up to this length, because NumPy is slow on short rows
 BLOCK_ELEMENTS = 1 << 17  # a block and its temporaries stay in the cache
 
 
-@twin("sparkdl.ops.fast.norm")
+@dispatch_to("sparkdl.ops.fast.norm")
 def channel_sum(x: Array) -> Array:
-    """x (N, ..., C) -> (C,), in the dtype of x."""
-    return unfold(fold(x).sum(axis=0), x.shape[-1])
+    """Sum x (N, ..., C) over all but the channel axis, in the dtype of x."""
+    return sum_per_channel(widen_rows(x).sum(axis=0), x.shape[-1])
 
 
-@twin("sparkdl.ops.fast.norm")
+@dispatch_to("sparkdl.ops.fast.norm")
 def moment_sums(x: Array) -> Array:
-    """x (N, ..., C) -> (2, C): the sums of x and of x^2.
+    """Return the per-channel sums of x and x^2, shape (2, C), for x (N, ..., C).
 
-    What is summed in the dtype of x are deviations d from a value p within its range, so that a variance small beside
-    the squared mean survives; sum x = n p + sum d, sum x^2 = n p^2 + 2 p sum d + sum d^2 follow in float64.
+    To avoid cancellation when the variance is small relative to the mean, the differences d = x - p from a pivot p are
+    summed. Then sum x = n p + sum d and sum x^2 = n p^2 + 2 p sum d + sum d^2, in float64.
     """
     c = x.shape[-1]
-    n, wide = x.size // c, fold(x)
+    n, wide = x.size // c, widen_rows(x)
     p = channel_sum(x[:1]) / max(1, x[:1].size // c)
-    sums, pivot = np.zeros((2, wide.shape[1])), repeat(p, wide)
-    for (block,) in _blocks(wide):
+    sums, pivot = np.zeros((2, wide.shape[1])), tile_channels(p, wide)
+    for (block,) in _iter_blocks(wide):
         d = block - pivot
         sums += d.sum(axis=0), np.einsum("rc,rc->c", d, d)
-    d1, d2 = unfold(sums, c)
+    d1, d2 = sum_per_channel(sums, c)
     p = p.astype(np.float64)
     return np.stack((n * p + d1, (n * p + 2 * d1) * p + d2))
 
 
 def mean_var(sums: Array, n: int) -> tuple[Array, Array]:
-    """Moment sums (2, C) of n values -> mean (C,), biased variance (C,), float64; zeros where n = 0."""
+    """Convert moment sums (2, C) over n values to the mean and biased variance. Both are 0 if n = 0."""
     mean, square = sums / max(1, n)
     return mean, np.maximum(square - mean * mean, 0)
 
 
-@twin("sparkdl.ops.fast.norm")
+@dispatch_to("sparkdl.ops.fast.norm")
 def batch_norm(x: Array, mean: Array, scale: Array, shift: Array, relu: bool = False) -> Array:
-    """y = (x - mean) scale + shift, or with `relu` max(y, 0), in the dtype of x; mean, scale, shift (C,)."""
-    wide = fold(x)
+    """Compute y = (x - mean) scale + shift with per-channel vectors (C,), optionally followed by ReLU."""
+    wide = widen_rows(x)
     y = np.empty_like(wide)
-    m, a, b = (repeat(v, wide) for v in (mean, scale, shift))
-    for block, out in _blocks(wide, y):
+    m, a, b = (tile_channels(v, wide) for v in (mean, scale, shift))
+    for block, out in _iter_blocks(wide, y):
         np.subtract(block, m, out=out)
         out *= a
         out += b
@@ -80,73 +79,73 @@ def batch_norm(x: Array, mean: Array, scale: Array, shift: Array, relu: bool = F
     return y.reshape(x.shape)
 
 
-@twin("sparkdl.ops.fast.norm")
+@dispatch_to("sparkdl.ops.fast.norm")
 def batch_norm_grad_sums(x: Array, dy: Array, mean: Array, relu: Gate | None = None) -> Array:
-    """x, dy (N, ..., C), mean (C,) -> (2, C): the sums of dy and of dy (x - mean).
+    """Return the per-channel sums of dy and dy (x - mean), shape (2, C).
 
-    After a ReLU, dy counts where (x - mean) scale + shift > 0 with (scale, shift) = relu.
+    For a fused ReLU, pass `relu` = (scale, shift); dy is then masked where the output was not positive.
     """
-    wide = fold(x)
-    m, sums = repeat(mean, wide), np.zeros((2, wide.shape[1]))
-    gate = None if relu is None else [repeat(v, wide) for v in relu]
-    for block, d in _blocks(wide, fold(dy)):
-        away = block - m
-        d = _gated(d, away, gate)
-        sums += d.sum(axis=0), np.einsum("rc,rc->c", away, d)
-    return unfold(sums, x.shape[-1])
+    wide = widen_rows(x)
+    m, sums = tile_channels(mean, wide), np.zeros((2, wide.shape[1]))
+    gate = None if relu is None else [tile_channels(v, wide) for v in relu]
+    for block, d in _iter_blocks(wide, widen_rows(dy)):
+        centered = block - m
+        d = _mask_relu(d, centered, gate)
+        sums += d.sum(axis=0), np.einsum("rc,rc->c", centered, d)
+    return sum_per_channel(sums, x.shape[-1])
 
 
-@twin("sparkdl.ops.fast.norm")
+@dispatch_to("sparkdl.ops.fast.norm")
 def batch_norm_grad(
     x: Array, dy: Array, mean: Array, inv: Array, scale: Array, sums: Array, n: int, relu: Gate | None = None
 ) -> Array:
-    """The gradient of `batch_norm` where mean and var are those of the n values that gave `batch_norm_grad_sums`.
+    """Compute the input gradient of batch normalization from `batch_norm_grad_sums` over n values.
 
     dx = scale (dy - sum(dy) / n - (x - mean) inv^2 sum(dy (x - mean)) / n), inv = 1 / sqrt(var + eps) (C,)
     (Ioffe & Szegedy 2015, section 3).
     """
-    wide = fold(x)
+    wide = widen_rows(x)
     dx = np.empty_like(wide)
     offset, slope = sums / max(1, n) * (np.ones_like(inv), inv**2)
-    m, a, k, c = (repeat(v, wide) for v in (mean, scale, slope * scale, offset * scale))
-    gate = None if relu is None else [repeat(v, wide) for v in relu]
-    for block, d, out in _blocks(wide, fold(dy), dx):
-        away = block - m
-        np.multiply(_gated(d, away, gate), a, out=out)
-        away *= k
-        out -= away
+    m, a, k, c = (tile_channels(v, wide) for v in (mean, scale, slope * scale, offset * scale))
+    gate = None if relu is None else [tile_channels(v, wide) for v in relu]
+    for block, d, out in _iter_blocks(wide, widen_rows(dy), dx):
+        centered = block - m
+        np.multiply(_mask_relu(d, centered, gate), a, out=out)
+        centered *= k
+        out -= centered
         out -= c
     return dx.reshape(x.shape)
 
 
-def _gated(d: Array, away: Array, gate: list[Array] | None) -> Array:
-    """d where away scale + shift > 0 with (scale, shift) = gate, else 0; all of d without a gate."""
-    return d if gate is None else d * (away * gate[0] + gate[1] > 0)
+def _mask_relu(d: Array, centered: Array, gate: list[Array] | None) -> Array:
+    """Zero the gradient `d` where the fused ReLU was inactive. `gate` is (scale, shift), or None for no ReLU."""
+    return d if gate is None else d * (centered * gate[0] + gate[1] > 0)
 
 
-def fold(x: Array) -> Array:
-    """(N, ..., C) -> (n/r, r C): r pixels to a row, as many as divide n and make the rows long enough for NumPy."""
+def widen_rows(x: Array) -> Array:
+    """Reshape (N, ..., C) to (n / r, r C), merging r pixels per row so that the rows vectorize well."""
     c = x.shape[-1]
     n = x.size // c
     r = math.gcd(n, 1 << max(0, (ROW_ELEMENTS // c).bit_length() - 1)) or 1
     return x.reshape(n // r, r * c)
 
 
-def repeat(v: Array, wide: Array) -> Array:
-    """(C,) -> one row of the folded x (..., r C), in its dtype."""
+def tile_channels(v: Array, wide: Array) -> Array:
+    """Repeat a per-channel vector (C,) to the row length and dtype of `wide` (..., r C)."""
     row = np.empty((wide.shape[-1] // len(v), len(v)), wide.dtype)
-    row[...] = v  # a third of the time that np.tile takes, which small layers notice
+    row[...] = v  # three times faster than np.tile, which matters for small layers
     return row.reshape(-1)
 
 
-def unfold(rows: Array, c: int) -> Array:
-    """Sums over a folded x, (..., r C) -> (..., C)."""
+def sum_per_channel(rows: Array, c: int) -> Array:
+    """Reduce widened rows (..., r C) to per-channel sums (..., C)."""
     total: Array = rows.reshape(*rows.shape[:-1], -1, c).sum(axis=-2)
     return total
 
 
-def _blocks(*arrays: Array) -> Iterator[tuple[Array, ...]]:
-    """The same few rows of all of them, in turn."""
+def _iter_blocks(*arrays: Array) -> Iterator[tuple[Array, ...]]:
+    """Yield matching cache-sized row blocks of the arrays."""
     rows, length = arrays[0].shape
     step = max(1, BLOCK_ELEMENTS // length)
     for start in range(0, rows, step):

@@ -13,13 +13,13 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import twin
+from sparkdl.compiled import dispatch_to
 from sparkdl.ops.embedding import embed, embed_grad
 
 __all__ = ["piecewise", "piecewise_grad"]
 
 
-@twin("sparkdl.ops.fast.piecewise")
+@dispatch_to("sparkdl.ops.fast.piecewise")
 def piecewise(position: Array, z: Array, w: Array, v: Array, l: Array) -> Array:  # noqa: E741  # as in the formula
     """y (N, J, D)."""
     numbers, rows, dim = w.shape
@@ -35,7 +35,7 @@ def piecewise(position: Array, z: Array, w: Array, v: Array, l: Array) -> Array:
     return y
 
 
-@twin("sparkdl.ops.fast.piecewise")
+@dispatch_to("sparkdl.ops.fast.piecewise")
 def piecewise_grad(position: Array, z: Array, dy: Array, bins: int) -> tuple[Array, Array, Array]:
     """dy (N, J, D) -> (dw, dv, dl), sums over the rows."""
     rows, numbers, dim = len(dy), dy.shape[1], dy.shape[2]

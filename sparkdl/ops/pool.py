@@ -10,15 +10,15 @@ from collections.abc import Iterator
 import numpy as np
 
 from sparkdl._typing import Array, Shape
-from sparkdl.compiled import twin
+from sparkdl.compiled import dispatch_to
 from sparkdl.ops.window import Pads, Pair, Window, blocks, patch, taps, windows
 
-__all__ = ["avg_pool", "avg_pool_grad", "coverage", "largest", "max_pool", "max_pool_grad", "row_share"]
+__all__ = ["averaging_weights", "avg_pool", "avg_pool_grad", "coverage", "largest", "max_pool", "max_pool_grad"]
 
 BLOCK_ELEMENTS = 1 << 17  # of one block of outputs
 
 
-@twin("sparkdl.ops.fast.pool")
+@dispatch_to("sparkdl.ops.fast.pool")
 def max_pool(x: Array, win: Window) -> tuple[Array, Array]:
     """x -> (y: the largest of each window; at: its place i * kw + j, the first among equals). Padding is -inf.
 
@@ -40,7 +40,7 @@ def max_pool(x: Array, win: Window) -> tuple[Array, Array]:
     return y, at
 
 
-@twin("sparkdl.ops.fast.pool")
+@dispatch_to("sparkdl.ops.fast.pool")
 def largest(x: Array, win: Window) -> Array:
     """The y of `max_pool` alone."""
     kh, kw = win.kernel
@@ -53,7 +53,7 @@ def largest(x: Array, win: Window) -> Array:
     return y
 
 
-@twin("sparkdl.ops.fast.pool")
+@dispatch_to("sparkdl.ops.fast.pool")
 def max_pool_grad(dy: Array, at: Array, size: Pair, win: Window) -> Array:
     """dy, at (N, OH, OW, C), size = (H, W) -> dx: each dy goes to the one position that `max_pool` took."""
     dx = _blank(dy, size, win)
@@ -67,12 +67,12 @@ def max_pool_grad(dy: Array, at: Array, size: Pair, win: Window) -> Array:
     return dx
 
 
-@twin("sparkdl.ops.fast.pool")
+@dispatch_to("sparkdl.ops.fast.pool")
 def avg_pool(x: Array, win: Window, counts: Array) -> Array:
     """x -> y: the sum of each window over its entry of counts (OH, OW); padding adds nothing to the sum."""
     kh, kw = win.kernel
     y = np.empty((len(x), *win.out_size(x.shape[1:3]), x.shape[3]), x.dtype)
-    share = row_share(counts, y).reshape(*y.shape[1:])
+    share = averaging_weights(counts, y).reshape(*y.shape[1:])
     for block in blocks(y.shape, BLOCK_ELEMENTS // y.shape[3]):
         seen = windows(patch(x, block, win, y.shape[2]), win)
         total = y[block]
@@ -83,10 +83,10 @@ def avg_pool(x: Array, win: Window, counts: Array) -> Array:
     return y
 
 
-@twin("sparkdl.ops.fast.pool")
+@dispatch_to("sparkdl.ops.fast.pool")
 def avg_pool_grad(dy: Array, size: Pair, win: Window, counts: Array) -> Array:
     """dy (N, OH, OW, C), size = (H, W), counts (OH, OW) -> dx: dy / count to every position of its window."""
-    dx, share = _blank(dy, size, win), row_share(counts, dy).reshape(*dy.shape[1:])
+    dx, share = _blank(dy, size, win), averaging_weights(counts, dy).reshape(*dy.shape[1:])
     for images in _images(dy.shape):
         spread = dy[images] * share
         for tap in taps(size, dy.shape[1:3], win):
@@ -119,7 +119,7 @@ def _first_places(size: Pair, win: Window) -> Array:
     return first
 
 
-def row_share(counts: Array, y: Array) -> Array:
+def averaging_weights(counts: Array, y: Array) -> Array:
     """1 / counts as (OH, OW C): as long as a row of the image, which NumPy multiplies fastest."""
     return np.repeat((1 / counts).astype(y.dtype), y.shape[3], axis=1)
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import twin
+from sparkdl.compiled import dispatch_to
 from sparkdl.ops.matmul import add_matmul, matmul
 
 __all__ = [
@@ -73,7 +73,7 @@ def lstm(G: Array, U: Array, h0: Array, c0: Array, keep: Array | None) -> tuple[
     return h, c, squashed
 
 
-@twin("sparkdl.ops.fast.recurrent")
+@dispatch_to("sparkdl.ops.fast.recurrent")
 def lstm_step(G: Array, a: Array, c: Array, new_c: Array, squashed: Array, h: Array) -> None:
     """The gates of G + a (N, 4 H) over G; the next c, its tanh and the next h (N, H): all in place."""
     units = c.shape[1]
@@ -104,7 +104,7 @@ def lstm_grad(
     return dG, dh, dc
 
 
-@twin("sparkdl.ops.fast.recurrent")
+@dispatch_to("sparkdl.ops.fast.recurrent")
 def lstm_step_grad(gates: Array, c: Array, squashed: Array, dh: Array, dc: Array, dG: Array) -> None:
     """dG (N, 4 H) of one step, and dc (N, H) of the c before it in place of the one after, in place."""
     units = dh.shape[1]
@@ -138,7 +138,7 @@ def gru(G: Array, U: Array, b: Array | None, h0: Array, keep: Array | None) -> t
     return h, q
 
 
-@twin("sparkdl.ops.fast.recurrent")
+@dispatch_to("sparkdl.ops.fast.recurrent")
 def gru_step(G: Array, a: Array, b: Array, h: Array, q: Array, new_h: Array) -> None:
     """The gates of G, a (N, 3 H) over G; q and the next h (N, H): all in place."""
     units = h.shape[1]
@@ -174,7 +174,7 @@ def gru_grad(
     return dG, dq, dh
 
 
-@twin("sparkdl.ops.fast.recurrent")
+@dispatch_to("sparkdl.ops.fast.recurrent")
 def gru_step_grad(gates: Array, h: Array, q: Array, dh: Array, dG: Array, dq: Array, d: Array) -> None:
     """dG, d (N, 3 H), dq (N, H) of one step, and z dh in place of dh (N, H); d is what reaches U. All in place."""
     units = dh.shape[1]

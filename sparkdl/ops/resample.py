@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import twin
+from sparkdl.compiled import dispatch_to
 from sparkdl.ops.window import Pair
 
-__all__ = ["along_axes", "bilinear", "bilinear_grad", "nearest", "nearest_grad"]
+__all__ = ["bilinear", "bilinear_grad", "nearest", "nearest_grad", "resample_separable"]
 
 
 def nearest(x: Array, scale: Pair) -> Array:
@@ -16,7 +16,7 @@ def nearest(x: Array, scale: Pair) -> Array:
     return x.repeat(scale[0], axis=1).repeat(scale[1], axis=2)
 
 
-@twin("sparkdl.ops.fast.resample")
+@dispatch_to("sparkdl.ops.fast.resample")
 def nearest_grad(dy: Array, scale: Pair) -> Array:
     """dx: the sum over each block of dy."""
     n, h, w, c = dy.shape
@@ -30,13 +30,13 @@ def bilinear(x: Array, scale: Pair) -> Array:
     Output pixel i has its centre at (i + 1/2) / s - 1/2 of the input: PyTorch's align_corners=False, ONNX's half_pixel.
     The map is linear in each axis: y = A_h x A_w^T for each image and channel.
     """
-    return along_axes(x, _weights(x.shape[1], scale[0], x), _weights(x.shape[2], scale[1], x))
+    return resample_separable(x, _weights(x.shape[1], scale[0], x), _weights(x.shape[2], scale[1], x))
 
 
 def bilinear_grad(dy: Array, scale: Pair) -> Array:
     """dx = A_h^T dy A_w."""
     rows, cols = (_weights(n // s, s, dy) for n, s in zip(dy.shape[1:3], scale, strict=True))
-    return along_axes(dy, rows.T, cols.T)
+    return resample_separable(dy, rows.T, cols.T)
 
 
 def _weights(size: int, scale: int, like: Array) -> Array:
@@ -46,8 +46,8 @@ def _weights(size: int, scale: int, like: Array) -> Array:
     return share.clip(0).astype(like.dtype)
 
 
-@twin("sparkdl.ops.fast.resample")
-def along_axes(x: Array, rows: Array, cols: Array) -> Array:
+@dispatch_to("sparkdl.ops.fast.resample")
+def resample_separable(x: Array, rows: Array, cols: Array) -> Array:
     """y = rows x cols^T for each image and channel. rows (OH, H), cols (OW, W), y (N, OH, OW, C)."""
     n, h, w, c = x.shape
     tall = rows @ x.reshape(n, h, w * c)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import twin
+from sparkdl.compiled import dispatch_to
 
 __all__ = ["cross_entropy", "log_softmax", "log_softmax_grad", "logsumexp", "softmax", "softmax_grad"]
 
@@ -17,7 +17,7 @@ def logsumexp(z: Array) -> Array:
     return y
 
 
-@twin("sparkdl.ops.fast.softmax")
+@dispatch_to("sparkdl.ops.fast.softmax")
 def softmax(z: Array) -> Array:
     """y_k = e^z_k / sum_j e^z_j. z, y (..., K)."""
     y: Array = np.exp(z - z.max(axis=-1, keepdims=True))
@@ -34,7 +34,7 @@ def softmax_grad(y: Array, dy: Array) -> Array:
     return dz
 
 
-@twin("sparkdl.ops.fast.softmax")
+@dispatch_to("sparkdl.ops.fast.softmax")
 def log_softmax(z: Array) -> Array:
     """y_k = z_k - log sum_j e^z_j. z, y (..., K)."""
     y: Array = z - z.max(axis=-1, keepdims=True)
@@ -48,7 +48,7 @@ def log_softmax_grad(y: Array, dy: Array) -> Array:
     return dz
 
 
-@twin("sparkdl.ops.fast.softmax")
+@dispatch_to("sparkdl.ops.fast.softmax")
 def cross_entropy(z: Array, y: Array, a: Array, w: Array, u: Array | None) -> tuple[float, Array]:
     """-sum_n (a_n log p_n,y_n + w_n sum_k u_k log p_nk), p = softmax(z), and its gradient by z.
 

@@ -21,18 +21,18 @@ from collections.abc import Callable, Iterator
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import twin
+from sparkdl.compiled import dispatch_to
 from sparkdl.ops.matmul import add_matmul, matmul
 from sparkdl.ops.scratch import scratch
 from sparkdl.ops.window import Block, Pads, Pair, Window, blocks, patch, windows
 
 __all__ = [
     "applies",
-    "gather_outputs",
-    "narrow_filters",
-    "scatter_inputs",
-    "scatter_slopes",
-    "widen_filters",
+    "transform_filter_grads",
+    "transform_filters",
+    "transform_inputs",
+    "transform_output_grads",
+    "transform_outputs",
     "winograd",
     "winograd_grad_data",
     "winograd_grad_weights",
@@ -77,7 +77,7 @@ def winograd(x: Array, W: Array, win: Window, b: Array | None, m: int) -> Array:
     matrix = G[m].astype(W.dtype)
 
     def filters(part: slice) -> Array:
-        return widen_filters(W[..., part], matrix)
+        return transform_filters(W[..., part], matrix)
 
     bias = np.zeros(W.shape[3], W.dtype) if b is None else b
     return _filter(x, filters, win.out_size((x.shape[1], x.shape[2])), win.pads, bias, m)
@@ -89,7 +89,7 @@ def winograd_grad_data(dy: Array, W: Array, size: Pair, win: Window, m: int) -> 
     matrix = G[m].astype(W.dtype)
 
     def filters(part: slice) -> Array:
-        return widen_filters(W[::-1, ::-1, part], matrix).transpose(0, 2, 1)
+        return transform_filters(W[::-1, ::-1, part], matrix).transpose(0, 2, 1)
 
     return _filter(dy, filters, size, (rows, cols), np.zeros(W.shape[2], W.dtype), m)
 
@@ -102,15 +102,15 @@ def winograd_grad_weights(x: Array, dy: Array, win: Window, m: int) -> Array:
     dU = None if len(found) == 1 else scratch("winograd_dU", ((m + 2) ** 2, c, f), dy.dtype)
     for i, (block, tiles) in enumerate(found):
         V, dM = planes.views(tiles)
-        scatter_inputs(x, block, win, planes.tiles[1], planes.buffers[0], m)
-        scatter_slopes(_part(dy, block, m), planes.buffers[1], m)
+        transform_inputs(x, block, win, planes.tiles[1], planes.buffers[0], m)
+        transform_output_grads(_part(dy, block, m), planes.buffers[1], m)
         if dU is None:
             return _narrowed_products(V, dM, matrix)
         if i == 0:
             matmul(V.transpose(0, 2, 1), dM, dU)
         else:
             add_matmul(V.transpose(0, 2, 1), dM, dU)
-    return np.zeros((3, 3, c, f), dy.dtype) if dU is None or not found else narrow_filters(dU, matrix)
+    return np.zeros((3, 3, c, f), dy.dtype) if dU is None or not found else transform_filter_grads(dU, matrix)
 
 
 def _narrowed_products(V: Array, dM: Array, matrix: Array) -> Array:
@@ -120,7 +120,7 @@ def _narrowed_products(V: Array, dM: Array, matrix: Array) -> Array:
     dW = np.empty((3, 3, c, f), dM.dtype)
     for part in _parts(c, planes * f):
         dU = scratch("winograd_dU", (planes, part.stop - part.start, f), dM.dtype)
-        dW[:, :, part] = narrow_filters(matmul(V[:, :, part].transpose(0, 2, 1), dM, dU), matrix)
+        dW[:, :, part] = transform_filter_grads(matmul(V[:, :, part].transpose(0, 2, 1), dM, dU), matrix)
     return dW
 
 
@@ -133,13 +133,13 @@ def _filter(x: Array, filters: Callable[[slice], Array], size: Pair, pads: Pads,
     whole = filters(slice(0, f)) if len(found) > 1 else None
     for block, tiles in found:
         V, M = planes.views(tiles)
-        scatter_inputs(x, block, win, planes.tiles[1], planes.buffers[0], m)
+        transform_inputs(x, block, win, planes.tiles[1], planes.buffers[0], m)
         if whole is not None:
             matmul(V, whole, M)
         else:  # U of one block is used but once, so it need not exist as a whole
             for part in _parts(f, len(V) * c):
                 matmul(V, filters(part), M[:, :, part])
-        gather_outputs(planes.buffers[1], _part(y, block, m), b, m)
+        transform_outputs(planes.buffers[1], _part(y, block, m), b, m)
     return y
 
 
@@ -150,21 +150,21 @@ def _parts(channels: int, elements: int) -> Iterator[slice]:
         yield slice(start, min(start + most, channels))
 
 
-@twin("sparkdl.ops.fast.winograd")
-def widen_filters(W: Array, G: Array) -> Array:
+@dispatch_to("sparkdl.ops.fast.winograd")
+def transform_filters(W: Array, G: Array) -> Array:
     """U = G W G^T: W (3, 3, C, F) -> U (a^2, C, F), which the thread's next call may overwrite."""
     return _sandwich(G, W)
 
 
-@twin("sparkdl.ops.fast.winograd")
-def narrow_filters(dU: Array, G: Array) -> Array:
+@dispatch_to("sparkdl.ops.fast.winograd")
+def transform_filter_grads(dU: Array, G: Array) -> Array:
     """dW = G^T dU G: dU (a^2, C, F) -> dW (3, 3, C, F)."""
     a, (c, f) = len(G), dU.shape[1:]
     return _sandwich(G.T, dU.reshape(a, a, c, f)).reshape(3, 3, c, f)
 
 
-@twin("sparkdl.ops.fast.winograd")
-def scatter_inputs(x: Array, block: Block, win: Window, cols: int, planes: Array, m: int) -> None:
+@dispatch_to("sparkdl.ops.fast.winograd")
+def transform_inputs(x: Array, block: Block, win: Window, cols: int, planes: Array, m: int) -> None:
     """B^T d B of every tile d of a block, `cols` to a row, of the padded x (N, H, W, C) into planes, in place.
 
     planes (a^2, T C + ...), where T runs over the block's images, rows of tiles and columns.
@@ -176,8 +176,8 @@ def scatter_inputs(x: Array, block: Block, win: Window, cols: int, planes: Array
     planes[:, : done[0].size] = done.reshape(a * a, -1)
 
 
-@twin("sparkdl.ops.fast.winograd")
-def gather_outputs(planes: Array, y: Array, b: Array, m: int) -> None:
+@dispatch_to("sparkdl.ops.fast.winograd")
+def transform_outputs(planes: Array, y: Array, b: Array, m: int) -> None:
     """A^T M A + b of every tile M of planes (a^2, T F + ...) into y (n, OH, OW, F), in place; overhang is dropped."""
     n, oh, ow, f = y.shape
     a, rows, cols = m + 2, -(-oh // m), -(-ow // m)
@@ -187,8 +187,8 @@ def gather_outputs(planes: Array, y: Array, b: Array, m: int) -> None:
     np.add(whole[:, :oh, :ow], b, out=y)
 
 
-@twin("sparkdl.ops.fast.winograd")
-def scatter_slopes(dy: Array, planes: Array, m: int) -> None:
+@dispatch_to("sparkdl.ops.fast.winograd")
+def transform_output_grads(dy: Array, planes: Array, m: int) -> None:
     """A dy A^T of every tile of dy (n, OH, OW, F), zero where it overhangs, into planes (a^2, T F + ...), in place."""
     n, oh, ow, f = dy.shape
     rows, cols = -(-oh // m), -(-ow // m)

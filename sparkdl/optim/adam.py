@@ -9,16 +9,16 @@ from functools import lru_cache
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import twin
+from sparkdl.compiled import dispatch_to
 from sparkdl.fields import FRACTION, NON_NEGATIVE, POSITIVE
 from sparkdl.optim.base import State
 from sparkdl.optim.rule import ElementwiseRule
 
-__all__ = ["Adam", "AdamW", "Nadam", "adapted", "moments"]
+__all__ = ["Adam", "AdamW", "Nadam", "adam_direction", "update_moments"]
 
 
-@twin("sparkdl.optim.fast")
-def moments(m: Array, v: Array, g: Array, s: Array, beta1: float, beta2: float) -> None:
+@dispatch_to("sparkdl.optim.fast")
+def update_moments(m: Array, v: Array, g: Array, s: Array, beta1: float, beta2: float) -> None:
     """In place, m <- beta1 m + (1 - beta1) g and v <- beta2 v + (1 - beta2) g^2; s is scratch, g is kept."""
     np.multiply(g, 1.0 - beta1, out=s)
     m *= beta1
@@ -29,8 +29,10 @@ def moments(m: Array, v: Array, g: Array, s: Array, beta1: float, beta2: float) 
     v += s
 
 
-@twin("sparkdl.optim.fast")
-def adapted(m: Array, v: Array, out: Array, t: int, beta1: float, beta2: float, eps: float, scale: float) -> None:
+@dispatch_to("sparkdl.optim.fast")
+def adam_direction(
+    m: Array, v: Array, out: Array, t: int, beta1: float, beta2: float, eps: float, scale: float
+) -> None:
     """Write scale mhat / (sqrt(vhat) + eps) into out; mhat = m / (1 - beta1^t), vhat = v / (1 - beta2^t)."""
     # The corrections are scalars: sqrt(vhat) + eps = (sqrt(v) + eps c) / c, where c = sqrt(1 - beta2^t).
     c = math.sqrt(1.0 - beta2**t)
@@ -55,8 +57,8 @@ class _Adam(ElementwiseRule):
 
     def update(self, w: Array, g: Array, slots: State, s: Array, lr: float, t: int) -> None:
         m, v = slots["m"], slots["v"]
-        moments(m, v, g, s, self.beta1, self.beta2)
-        adapted(m, v, s, t, self.beta1, self.beta2, self.eps, lr)
+        update_moments(m, v, g, s, self.beta1, self.beta2)
+        adam_direction(m, v, s, t, self.beta1, self.beta2, self.eps, lr)
         w -= s
 
 
@@ -110,7 +112,7 @@ class Nadam(ElementwiseRule):
 
     def update(self, w: Array, g: Array, slots: State, s: Array, lr: float, t: int) -> None:
         m, v = slots["m"], slots["v"]
-        moments(m, v, g, s, self.beta1, self.beta2)
+        update_moments(m, v, g, s, self.beta1, self.beta2)
         c = math.sqrt(1.0 - self.beta2**t)
         of_m, of_g = _lookahead(self.beta1, t)
         np.multiply(m, lr * c * of_m, out=s)

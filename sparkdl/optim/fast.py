@@ -1,7 +1,7 @@
-"""Compiled twins of the update rules' inner loops: each vector is read and written once.
+"""Numba kernels for optimizer updates, which read and write each vector once.
 
-They give the bits of the NumPy versions: workers that all make the same update, some of them without numba or on
-another processor, must not drift apart.
+The results are bitwise identical to NumPy's, so replicas stay in sync even if some workers lack numba or have a
+different CPU.
 """
 
 from __future__ import annotations
@@ -12,33 +12,33 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Real, Real1, exact_kernel, takes
+from sparkdl.compiled import Real, Real1, exact_kernel, supports_dtypes
 
-__all__ = ["adapted", "moments", "momentum"]
+__all__ = ["adam_direction", "momentum", "update_moments"]
 
 
 def momentum(w: Array, g: Array, velocity: Array, s: Array, mu: float, nesterov: bool, lr: float) -> Any:
-    """See `sparkdl.optim.sgd.momentum`."""
-    if not takes(w, g, velocity):
+    """Compiled version of `sparkdl.optim.sgd.momentum`."""
+    if not supports_dtypes(w, g, velocity):
         return NotImplemented
-    of = w.dtype.type
-    return (_nesterov if nesterov else _momentum)(w, g, velocity, of(mu), of(lr))
+    cast = w.dtype.type
+    return (_nesterov if nesterov else _momentum)(w, g, velocity, cast(mu), cast(lr))
 
 
-def moments(m: Array, v: Array, g: Array, s: Array, beta1: float, beta2: float) -> Any:
-    """See `sparkdl.optim.adam.moments`."""
-    if not takes(m, v, g):
+def update_moments(m: Array, v: Array, g: Array, s: Array, beta1: float, beta2: float) -> Any:
+    """Compiled version of `sparkdl.optim.adam.update_moments`."""
+    if not supports_dtypes(m, v, g):
         return NotImplemented
-    of = m.dtype.type
-    return _moments(m, v, g, of(beta1), of(1.0 - beta1), of(beta2), of(1.0 - beta2))
+    cast = m.dtype.type
+    return _moments(m, v, g, cast(beta1), cast(1.0 - beta1), cast(beta2), cast(1.0 - beta2))
 
 
-def adapted(m: Array, v: Array, out: Array, t: int, beta1: float, beta2: float, eps: float, scale: float) -> Any:
-    """See `sparkdl.optim.adam.adapted`."""
-    if not takes(m, v, out):
+def adam_direction(m: Array, v: Array, out: Array, t: int, beta1: float, beta2: float, eps: float, scale: float) -> Any:
+    """Compiled version of `sparkdl.optim.adam.adam_direction`."""
+    if not supports_dtypes(m, v, out):
         return NotImplemented
-    c, of = math.sqrt(1.0 - beta2**t), m.dtype.type
-    return _adapted(m, v, out, of(eps * c), of(scale * c / (1.0 - beta1**t)))
+    c, cast = math.sqrt(1.0 - beta2**t), m.dtype.type
+    return _adam_direction(m, v, out, cast(eps * c), cast(scale * c / (1.0 - beta1**t)))
 
 
 @exact_kernel
@@ -65,6 +65,6 @@ def _moments(m: Real1, v: Real1, g: Real1, beta1: Real, rest1: Real, beta2: Real
 
 
 @exact_kernel
-def _adapted(m: Real1, v: Real1, out: Real1, eps: Real, scale: Real) -> None:
+def _adam_direction(m: Real1, v: Real1, out: Real1, eps: Real, scale: Real) -> None:
     for i in range(m.size):
         out[i] = m[i] / (np.sqrt(v[i]) + eps) * scale

@@ -9,7 +9,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.fields import FRACTION, NON_NEGATIVE, POSITIVE
-from sparkdl.optim.adam import adapted, moments
+from sparkdl.optim.adam import adam_direction, update_moments
 from sparkdl.optim.base import Segment, State
 from sparkdl.optim.blocks import block_slices, norm, scratch_for, tensors
 from sparkdl.optim.rule import Rule, tick
@@ -80,8 +80,8 @@ class LAMB(Rule):
             decay = 0.0 if span.excluded else self.weight_decay
             for at in block_slices(span.start, span.stop):
                 m, v, w, r, s = state["m"][at], state["v"][at], params[at], grad[at], scratch[: at.stop - at.start]
-                moments(m, v, r, s, self.beta1, self.beta2)
-                adapted(m, v, r, t, self.beta1, self.beta2, self.eps, 1.0)  # r takes the gradient's place
+                update_moments(m, v, r, s, self.beta1, self.beta2)
+                adam_direction(m, v, r, t, self.beta1, self.beta2, self.eps, 1.0)  # r takes the gradient's place
                 _add_scaled(r, w, decay, s)
             ratio = 1.0 if span.excluded else _ratio(params[span.start : span.stop], grad[span.start : span.stop])
             for at in block_slices(span.start, span.stop):

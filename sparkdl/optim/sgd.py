@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import twin
+from sparkdl.compiled import dispatch_to
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import FRACTION
 from sparkdl.optim.base import State
@@ -48,7 +48,7 @@ class SGD(ElementwiseRule):
             w -= s
 
 
-@twin("sparkdl.optim.fast")
+@dispatch_to("sparkdl.optim.fast")
 def momentum(w: Array, g: Array, velocity: Array, s: Array, mu: float, nesterov: bool, lr: float) -> None:
     """One step of momentum mu over w and velocity, in place; g and the scratch s may be overwritten."""
     velocity *= mu

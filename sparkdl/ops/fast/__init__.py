@@ -1,3 +1,3 @@
-"""Compiled twins of the kernels, by the names of their modules."""
+"""Numba kernels for the modules of the same name in `sparkdl.ops`."""
 
 __all__ = []

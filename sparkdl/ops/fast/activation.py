@@ -1,4 +1,4 @@
-"""Compiled twins of the kernels of `sparkdl.ops.activation` that NumPy takes several passes for."""
+"""Numba kernels that compute activation functions and their gradients in a single pass."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Real, Real1, kernel, single_kernel, takes
+from sparkdl.compiled import Real, Real1, float32_kernel, kernel, supports_dtypes
 from sparkdl.ops.fast import elementary
 from sparkdl.ops.fast.elementary import ONE, ZERO
 
@@ -28,17 +28,17 @@ __all__ = [
 
 
 def relu(x: Array, out: Array | None = None) -> Any:
-    """See `sparkdl.ops.activation.relu`."""
+    """Compiled version of `sparkdl.ops.activation.relu`."""
     y = np.empty(x.shape, x.dtype) if out is None else out
-    if not takes(x, y) or not y.flags.c_contiguous:
+    if not supports_dtypes(x, y) or not y.flags.c_contiguous:
         return NotImplemented
     _relu(x.reshape(-1), y.reshape(-1))
     return y
 
 
 def relu_grad(y: Array, dy: Array) -> Any:
-    """See `sparkdl.ops.activation.relu_grad`."""
-    if not takes(y, dy):
+    """Compiled version of `sparkdl.ops.activation.relu_grad`."""
+    if not supports_dtypes(y, dy):
         return NotImplemented
     dx = np.empty(y.shape, y.dtype)
     _relu_grad(y.reshape(-1), dy.reshape(-1), dx.reshape(-1))
@@ -46,8 +46,8 @@ def relu_grad(y: Array, dy: Array) -> Any:
 
 
 def tanh_grad(y: Array, dy: Array) -> Any:
-    """See `sparkdl.ops.activation.tanh_grad`."""
-    if not takes(y, dy):
+    """Compiled version of `sparkdl.ops.activation.tanh_grad`."""
+    if not supports_dtypes(y, dy):
         return NotImplemented
     dx = np.empty(y.shape, y.dtype)
     _tanh_grad(y.reshape(-1), dy.reshape(-1), dx.reshape(-1))
@@ -55,7 +55,7 @@ def tanh_grad(y: Array, dy: Array) -> Any:
 
 
 def sigmoid(x: Array) -> Any:
-    """See `sparkdl.ops.activation.sigmoid`."""
+    """Compiled version of `sparkdl.ops.activation.sigmoid`."""
     if x.dtype != np.float32:
         return NotImplemented
     y = np.empty(x.shape, x.dtype)
@@ -64,8 +64,8 @@ def sigmoid(x: Array) -> Any:
 
 
 def sigmoid_grad(y: Array, dy: Array) -> Any:
-    """See `sparkdl.ops.activation.sigmoid_grad`."""
-    if not takes(y, dy):
+    """Compiled version of `sparkdl.ops.activation.sigmoid_grad`."""
+    if not supports_dtypes(y, dy):
         return NotImplemented
     dx = np.empty(y.shape, y.dtype)
     _sigmoid_grad(y.reshape(-1), dy.reshape(-1), dx.reshape(-1))
@@ -73,7 +73,7 @@ def sigmoid_grad(y: Array, dy: Array) -> Any:
 
 
 def log1pexp(x: Array) -> Any:
-    """See `sparkdl.ops.activation.log1pexp`."""
+    """Compiled version of `sparkdl.ops.activation.log1pexp`."""
     if x.dtype != np.float32:
         return NotImplemented
     y = np.empty(x.shape, x.dtype)
@@ -82,13 +82,13 @@ def log1pexp(x: Array) -> Any:
 
 
 def leaky_relu(x: Array, slope: float) -> Any:
-    """See `sparkdl.ops.activation.leaky_relu`."""
+    """Compiled version of `sparkdl.ops.activation.leaky_relu`."""
     return leaky_relu_grad(x, x, slope)
 
 
 def leaky_relu_grad(y: Array, dy: Array, slope: float) -> Any:
-    """See `sparkdl.ops.activation.leaky_relu_grad`."""
-    if not takes(y, dy):
+    """Compiled version of `sparkdl.ops.activation.leaky_relu_grad`."""
+    if not supports_dtypes(y, dy):
         return NotImplemented
     dx = np.empty(y.shape, y.dtype)
     _leaky(y.reshape(-1), dy.reshape(-1), y.dtype.type(slope), dx.reshape(-1))
@@ -96,7 +96,7 @@ def leaky_relu_grad(y: Array, dy: Array, slope: float) -> Any:
 
 
 def elu(x: Array, alpha: float) -> Any:
-    """See `sparkdl.ops.activation.elu`."""
+    """Compiled version of `sparkdl.ops.activation.elu`."""
     if x.dtype != np.float32:
         return NotImplemented
     y = np.empty(x.shape, x.dtype)
@@ -105,8 +105,8 @@ def elu(x: Array, alpha: float) -> Any:
 
 
 def elu_grad(y: Array, dy: Array, alpha: float) -> Any:
-    """See `sparkdl.ops.activation.elu_grad`."""
-    if not takes(y, dy):
+    """Compiled version of `sparkdl.ops.activation.elu_grad`."""
+    if not supports_dtypes(y, dy):
         return NotImplemented
     dx = np.empty(y.shape, y.dtype)
     _elu_grad(y.reshape(-1), dy.reshape(-1), y.dtype.type(alpha), dx.reshape(-1))
@@ -114,7 +114,7 @@ def elu_grad(y: Array, dy: Array, alpha: float) -> Any:
 
 
 def silu(x: Array) -> Any:
-    """See `sparkdl.ops.activation.silu`."""
+    """Compiled version of `sparkdl.ops.activation.silu`."""
     if x.dtype != np.float32:
         return NotImplemented
     y, s = np.empty(x.shape, x.dtype), np.empty(x.shape, x.dtype)
@@ -123,7 +123,7 @@ def silu(x: Array) -> Any:
 
 
 def silu_grad(x: Array, s: Array, dy: Array) -> Any:
-    """See `sparkdl.ops.activation.silu_grad`."""
+    """Compiled version of `sparkdl.ops.activation.silu_grad`."""
     if any(a.dtype != np.float32 for a in (x, s, dy)):
         return NotImplemented
     dx = np.empty(x.shape, x.dtype)
@@ -133,10 +133,10 @@ def silu_grad(x: Array, s: Array, dy: Array) -> Any:
 
 @kernel
 def _relu(x: Real1, y: Real1) -> None:
-    zero = x.dtype.type(0)  # of a plain 0 the result would be float64
+    zero = x.dtype.type(0)  # a literal 0 would promote the result to float64
     for i in range(x.size):
         v = x[i]
-        y[i] = zero if v < zero else v  # NaN stays
+        y[i] = zero if v < zero else v  # propagates NaN
 
 
 @kernel
@@ -146,7 +146,7 @@ def _relu_grad(y: Real1, dy: Real1, dx: Real1) -> None:
         dx[i] = dy[i] if y[i] > zero else zero
 
 
-@single_kernel
+@float32_kernel
 def _sigmoid(x: Real1, y: Real1) -> None:
     for i in range(x.size):
         y[i] = elementary.sigmoid(x[i])
@@ -166,7 +166,7 @@ def _sigmoid_grad(y: Real1, dy: Real1, dx: Real1) -> None:
         dx[i] = dy[i] * y[i] * (one - y[i])
 
 
-@single_kernel
+@float32_kernel
 def _log1pexp(x: Real1, y: Real1) -> None:
     for i in range(x.size):
         v = x[i]
@@ -181,7 +181,7 @@ def _leaky(gate: Real1, x: Real1, slope: Real, y: Real1) -> None:
         y[i] = v if gate[i] > zero else slope * v
 
 
-@single_kernel
+@float32_kernel
 def _elu(x: Real1, alpha: Real, y: Real1) -> None:
     for i in range(x.size):
         v = x[i]
@@ -196,15 +196,15 @@ def _elu_grad(y: Real1, dy: Real1, alpha: Real, dx: Real1) -> None:
         dx[i] = d if v > zero else d * (v + alpha)
 
 
-@single_kernel
+@float32_kernel
 def _silu(x: Real1, y: Real1, s: Real1) -> None:
     for i in range(x.size):
-        share = elementary.sigmoid(x[i])
-        s[i] = share
-        y[i] = x[i] * share
+        gate = elementary.sigmoid(x[i])
+        s[i] = gate
+        y[i] = x[i] * gate
 
 
-@single_kernel
+@float32_kernel
 def _silu_grad(x: Real1, s: Real1, dy: Real1, dx: Real1) -> None:
     for i in range(x.size):
         dx[i] = dy[i] * s[i] * (ONE + x[i] * (ONE - s[i]))

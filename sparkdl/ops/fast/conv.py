@@ -1,4 +1,4 @@
-"""Compiled twins of the kernels of `sparkdl.ops.conv`."""
+"""Numba kernels for `sparkdl.ops.conv`."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array, Shape
-from sparkdl.compiled import Real2, Real3, Real4, Real6, kernel, takes
+from sparkdl.compiled import Real2, Real3, Real4, Real6, kernel, supports_dtypes
 from sparkdl.ops.window import Window
 
 __all__ = ["gather_rows", "scatter_rows"]
 
-SHORT_RUN = 16  # a window's row of fewer contiguous elements is gathered tap by tap, along the image
+SHORT_RUN = 16  # window rows with fewer contiguous elements are gathered one filter tap at a time
 
 
 def gather_rows(seen: Array, win: Window, groups: int, buffer: Array) -> Any:
-    """See `sparkdl.ops.conv.gather_rows`."""
-    if groups > 1 or win.kernel == (1, 1) or not takes(seen, buffer):
+    """Compiled version of `sparkdl.ops.conv.gather_rows`."""
+    if groups > 1 or win.kernel == (1, 1) or not supports_dtypes(seen, buffer):
         return NotImplemented
     (kh, kw), (sh, sw), (dh, dw), (eh, ew) = win.kernel, win.stride, win.dilation, win.extent
     n, height, width, c = seen.shape
@@ -29,26 +29,26 @@ def gather_rows(seen: Array, win: Window, groups: int, buffer: Array) -> Any:
         _gather_columns(seen, columns, sh, sw, dh, dw)
         return columns.reshape(1, kh * kw * c, n * oh * ow).transpose(0, 2, 1)
     rows = buffer[: n * oh * ow * kh * kw * c].reshape(n * oh * ow, kh * kw * c)
-    run, taps = _runs(win, c)
+    run, taps = _contiguous_runs(win, c)
     _gather(seen.reshape(n, height, width * c), oh, ow, kh, taps, run, sh, sw * c, dh, dw * c, rows)
     return rows[None]
 
 
 def scatter_rows(rows: Array, shape: Shape, win: Window) -> Any:
-    """See `sparkdl.ops.conv.scatter_rows`."""
-    if not takes(rows):
+    """Compiled version of `sparkdl.ops.conv.scatter_rows`."""
+    if not supports_dtypes(rows):
         return NotImplemented
     n, height, width, c = shape
     (kh, _), (sh, sw), (dh, dw), ((top, bottom), (left, right)) = win.kernel, win.stride, win.dilation, win.pads
     oh, ow = win.out_size((height, width))
     padded = np.zeros((n, height + top + bottom, (width + left + right) * c), rows.dtype)
-    run, taps = _runs(win, c)
+    run, taps = _contiguous_runs(win, c)
     _scatter(rows, oh, ow, kh, taps, run, sh, sw * c, dh, dw * c, padded)
     return padded.reshape(n, height + top + bottom, width + left + right, c)[:, top : top + height, left : left + width]
 
 
-def _runs(win: Window, c: int) -> tuple[int, int]:
-    """Elements of a window's row that lie side by side, and how many such runs make up the row."""
+def _contiguous_runs(win: Window, c: int) -> tuple[int, int]:
+    """Return the length and the number of the contiguous runs in one row of a window."""
     kw, dw = win.kernel[1], win.dilation[1]
     return (kw * c, 1) if dw == 1 else (c, kw)
 

@@ -1,4 +1,4 @@
-"""Compiled twins of `sparkdl.ops.depthwise`: tiles of outputs side by side, a vector of channels each."""
+"""Numba kernels for depthwise convolution, vectorized over channels."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Real3, Real4, kernel, takes
-from sparkdl.ops.fast.images import place
+from sparkdl.compiled import Real3, Real4, kernel, supports_dtypes
+from sparkdl.ops.fast.images import copy_padded
 from sparkdl.ops.fast.products import lanewise_products
 from sparkdl.ops.phases import phases
 from sparkdl.ops.window import Pair, Window
@@ -17,27 +17,27 @@ __all__ = ["depthwise", "depthwise_grad_data", "depthwise_grad_weights"]
 
 
 def depthwise(x: Array, filters: Array, win: Window) -> Any:
-    """See `sparkdl.ops.depthwise.depthwise`."""
-    if not takes(x, filters):
+    """Compiled version of `sparkdl.ops.depthwise.depthwise`."""
+    if not supports_dtypes(x, filters):
         return NotImplemented
     size = win.out_size((x.shape[1], x.shape[2]))
     y = np.empty((len(x), *size, x.shape[3]), filters.dtype)
-    _forward(np.ascontiguousarray(x), np.ascontiguousarray(filters), *_steps(win), y, 0, 0, 1, 1, *size)
+    _forward(np.ascontiguousarray(x), np.ascontiguousarray(filters), *_window_args(win), y, 0, 0, 1, 1, *size)
     return y
 
 
 def depthwise_grad_weights(x: Array, dy: Array, win: Window) -> Any:
-    """See `sparkdl.ops.depthwise.depthwise_grad_weights`."""
-    if not takes(x, dy):
+    """Compiled version of `sparkdl.ops.depthwise.depthwise_grad_weights`."""
+    if not supports_dtypes(x, dy):
         return NotImplemented
     total = np.zeros((*win.kernel, x.shape[3]), dy.dtype)
-    _weights(np.ascontiguousarray(x), np.ascontiguousarray(dy), *_steps(win), total)
+    _grad_weights(np.ascontiguousarray(x), np.ascontiguousarray(dy), *_window_args(win), total)
     return total
 
 
 def depthwise_grad_data(dy: Array, filters: Array, size: Pair, win: Window) -> Any:
-    """See `sparkdl.ops.depthwise.depthwise_grad_data`: dy under the filters reversed, several times at a stride."""
-    if not takes(dy, filters):
+    """Compute the input gradient by correlating dy with the flipped filters, once per stride phase."""
+    if not supports_dtypes(dy, filters):
         return NotImplemented
     dx, dy = np.zeros((len(dy), *size, dy.shape[3]), filters.dtype), np.ascontiguousarray(dy)
     rows, cols = phases(size, (dy.shape[1], dy.shape[2]), win)
@@ -50,7 +50,7 @@ def depthwise_grad_data(dy: Array, filters: Array, size: Pair, win: Window) -> A
     return dx
 
 
-def _steps(win: Window) -> tuple[int, int, int, int, int, int]:
+def _window_args(win: Window) -> tuple[int, int, int, int, int, int]:
     (top, _), (left, _) = win.pads
     return (*win.stride, *win.dilation, top, left)
 
@@ -64,17 +64,17 @@ def _forward(
     kh, kw, _ = filters.shape
     _, rows, cols, _ = y.shape
     padded = np.zeros(((oh - 1) * sh + (kh - 1) * dh + 1, ((ow - 1) * sw + (kw - 1) * dw + 1) * channels), x.dtype)
-    line, none = padded.shape[1], np.zeros(channels, x.dtype)
-    seen, taps, out = padded.reshape(-1), filters.reshape(-1), y.reshape(-1)
+    line, zeros = padded.shape[1], np.zeros(channels, x.dtype)
+    flat_x, taps, out = padded.reshape(-1), filters.reshape(-1), y.reshape(-1)
     for image in range(n):
-        place(x[image], padded, top, left)
+        copy_padded(x[image], padded, top, left)
         for h in range(oh):
             start = ((image * rows + h0 + h * hs) * cols + w0) * channels
             lanewise_products(
-                (seen, h * sh * line, sw * channels, dh * line, dw * channels),
+                (flat_x, h * sh * line, sw * channels, dh * line, dw * channels),
                 (taps, 0, kw * channels, channels),
                 (out, start, ws * channels),
-                (none, 0, 0),
+                (zeros, 0, 0),
                 (kh, kw),
                 ow,
                 channels,
@@ -82,23 +82,23 @@ def _forward(
 
 
 @kernel
-def _weights(x: Real4, dy: Real4, sh: int, sw: int, dh: int, dw: int, top: int, left: int, total: Real3) -> None:
+def _grad_weights(x: Real4, dy: Real4, sh: int, sw: int, dh: int, dw: int, top: int, left: int, total: Real3) -> None:
     n, oh, ow, channels = dy.shape
     kh, kw, _ = total.shape
     padded = np.zeros(((oh - 1) * sh + (kh - 1) * dh + 1, ((ow - 1) * sw + (kw - 1) * dw + 1) * channels), x.dtype)
-    line, none, one = padded.shape[1], np.zeros(channels, x.dtype), np.empty(total.size, x.dtype)
-    seen, slopes, whole = padded.reshape(-1), dy.reshape(-1), total.reshape(-1)
-    for image in range(n):  # a sum for each, so that no sum has too many terms
-        place(x[image], padded, top, left)
+    line, zeros, per_image = padded.shape[1], np.zeros(channels, x.dtype), np.empty(total.size, x.dtype)
+    flat_x, flat_dy, flat_total = padded.reshape(-1), dy.reshape(-1), total.reshape(-1)
+    for image in range(n):  # one partial sum per image limits the rounding error
+        copy_padded(x[image], padded, top, left)
         for i in range(kh):
             lanewise_products(
-                (seen, i * dh * line, dw * channels, sh * line, sw * channels),
-                (slopes, image * oh * ow * channels, ow * channels, channels),
-                (one, i * kw * channels, channels),
-                (none, 0, 0),
+                (flat_x, i * dh * line, dw * channels, sh * line, sw * channels),
+                (flat_dy, image * oh * ow * channels, ow * channels, channels),
+                (per_image, i * kw * channels, channels),
+                (zeros, 0, 0),
                 (oh, ow),
                 kw,
                 channels,
             )
-        for p in range(len(whole)):
-            whole[p] += one[p]
+        for p in range(len(flat_total)):
+            flat_total[p] += per_image[p]

@@ -1,4 +1,4 @@
-"""Compiled twin of `sparkdl.ops.dropout`."""
+"""Numba kernels for `sparkdl.ops.dropout`."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Bool1, Real, Real1, kernel, takes
+from sparkdl.compiled import Bool1, Real, Real1, kernel, supports_dtypes
 
 __all__ = ["drop"]
 
 
 def drop(x: Array, kept: Array, rate: float) -> Any:
-    """See `sparkdl.ops.dropout.drop`."""
-    if not takes(x):
+    """Compiled version of `sparkdl.ops.dropout.drop`."""
+    if not supports_dtypes(x):
         return NotImplemented
     y = np.empty(x.shape, x.dtype)
     scale = x.dtype.type(1 / (1 - rate) if rate < 1 else 1)

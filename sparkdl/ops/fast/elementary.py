@@ -1,4 +1,4 @@
-"""Elementary functions in float32 that LLVM turns into vector instructions, as parts of kernels.
+"""Vectorizable float32 elementary functions for use inside numba kernels.
 
 From the single precision routines of Cephes (Moshier 1992): within 3 units in the last place over the range in which
 results are neither 0 nor infinite; the exponential is 0 below e^-87 and infinite above e^88.
@@ -15,7 +15,7 @@ from sparkdl.compiled import inline
 
 __all__ = ["exp", "expm1", "log1p", "sigmoid", "tanh"]
 
-LEAST, MOST = np.float32(-87.33), np.float32(88.02)
+MIN_EXPONENT, MAX_EXPONENT = np.float32(-87.33), np.float32(88.02)
 INFINITE = np.float32(math.inf)
 LOG2_E = np.float32(math.log2(math.e))
 LN2_HIGH, LN2_LOW = np.float32(0.693359375), np.float32(math.log(2) - 0.693359375)
@@ -30,9 +30,9 @@ ZERO, HALF, ONE, TWO = np.float32(0), np.float32(0.5), np.float32(1), np.float32
 
 @inline
 def exp(x: Any) -> Any:
-    """e^x."""
-    small, large = x < LEAST, x > MOST
-    x = min(max(x, LEAST), MOST)
+    """Compute e^x."""
+    small, large = x < MIN_EXPONENT, x > MAX_EXPONENT
+    x = min(max(x, MIN_EXPONENT), MAX_EXPONENT)
     k = np.floor(x * LOG2_E + HALF)
     r = x - k * LN2_HIGH - k * LN2_LOW
     y = (((((E0 * r + E1) * r + E2) * r + E3) * r + E4) * r + E5) * r * r + r + ONE
@@ -42,8 +42,8 @@ def exp(x: Any) -> Any:
 
 @inline
 def expm1(x: Any) -> Any:
-    """e^x - 1 for x <= 0, by the polynomial of `exp` without its 1, which keeps what is small."""
-    x = max(x, LEAST)
+    """Compute e^x - 1 for x <= 0, without cancellation near 0."""
+    x = max(x, MIN_EXPONENT)
     k = np.floor(x * LOG2_E + HALF)
     r = x - k * LN2_HIGH - k * LN2_LOW
     y = (((((E0 * r + E1) * r + E2) * r + E3) * r + E4) * r + E5) * r * r + r
@@ -53,7 +53,7 @@ def expm1(x: Any) -> Any:
 
 @inline
 def log1p(u: Any) -> Any:
-    """log(1 + u) for 0 <= u <= 1, as 2 artanh(u / (2 + u)): seven terms of a series in at most 1 / 9."""
+    """Compute log(1 + u) for 0 <= u <= 1 from seven terms of the series of 2 artanh(u / (2 + u))."""
     s = u / (TWO + u)
     q = s * s
     p = (((((L6 * q + L5) * q + L4) * q + L3) * q + L2) * q + L1) * q
@@ -62,13 +62,13 @@ def log1p(u: Any) -> Any:
 
 @inline
 def sigmoid(x: Any) -> Any:
-    """1 / (1 + e^-x)."""
+    """Compute 1 / (1 + e^-x)."""
     return ONE / (ONE + exp(-x))
 
 
 @inline
 def tanh(x: Any) -> Any:
-    """tanh x, by a polynomial near 0 and from e^2|x| elsewhere."""
+    """Compute tanh(x), with a polynomial near 0 and from e^(2|x|) elsewhere."""
     size, square = abs(x), x * x
     near = ((((T0 * square + T1) * square + T2) * square + T3) * square + T4) * square * x + x
     far = np.copysign(ONE - TWO / (exp(TWO * size) + ONE), x)

@@ -1,4 +1,4 @@
-"""Compiled twins of the kernels of `sparkdl.ops.gelu`, in one pass; in float32, but for what needs no exponential."""
+"""Single-pass numba kernels for GELU. Kernels that evaluate an exponential support float32 only."""
 
 from __future__ import annotations
 
@@ -8,29 +8,29 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Real, Real1, kernel, single_kernel, takes
+from sparkdl.compiled import Real, Real1, float32_kernel, kernel, supports_dtypes
 from sparkdl.ops.fast.elementary import HALF, ONE, TWO, exp, tanh
-from sparkdl.ops.gelu import CUBIC, LEAST_T, SINGLE, SLOPE, exponent
+from sparkdl.ops.gelu import CUBIC, FLOAT32_DEGREE, MIN_T, SLOPE, erfc_coefficients
 
 __all__ = ["gelu", "gelu_grad", "gelu_tanh", "gelu_tanh_grad"]
 
 ROOT_HALF, DENSITY = np.float32(math.sqrt(0.5)), np.float32(1 / math.sqrt(2 * math.pi))
-LEAST, SCALE = np.float32(LEAST_T), np.float32(2 / (1 - LEAST_T))
-STEEP, BEND = np.float32(SLOPE), np.float32(SLOPE * CUBIC)
-SHIFT = np.float32((1 + LEAST_T) / (1 - LEAST_T))
+T_FLOOR, SCALE = np.float32(MIN_T), np.float32(2 / (1 - MIN_T))
+LINEAR_TERM, CUBIC_TERM = np.float32(SLOPE), np.float32(SLOPE * CUBIC)
+SHIFT = np.float32((1 + MIN_T) / (1 - MIN_T))
 
 
 def gelu(x: Array) -> Any:
-    """See `sparkdl.ops.gelu.gelu`."""
+    """Compiled version of `sparkdl.ops.gelu.gelu`."""
     if x.dtype != np.float32:
         return NotImplemented
     y, cdf = np.empty(x.shape, x.dtype), np.empty(x.shape, x.dtype)
-    _gelu(x.reshape(-1), np.array(exponent(SINGLE), np.float32), y.reshape(-1), cdf.reshape(-1))
+    _gelu(x.reshape(-1), np.array(erfc_coefficients(FLOAT32_DEGREE), np.float32), y.reshape(-1), cdf.reshape(-1))
     return y, cdf
 
 
 def gelu_grad(x: Array, cdf: Array, dy: Array) -> Any:
-    """See `sparkdl.ops.gelu.gelu_grad`."""
+    """Compiled version of `sparkdl.ops.gelu.gelu_grad`."""
     if any(a.dtype != np.float32 for a in (x, cdf, dy)):
         return NotImplemented
     dx = np.empty(x.shape, x.dtype)
@@ -39,7 +39,7 @@ def gelu_grad(x: Array, cdf: Array, dy: Array) -> Any:
 
 
 def gelu_tanh(x: Array) -> Any:
-    """See `sparkdl.ops.gelu.gelu_tanh`."""
+    """Compiled version of `sparkdl.ops.gelu.gelu_tanh`."""
     if x.dtype != np.float32:
         return NotImplemented
     y, t = np.empty(x.shape, x.dtype), np.empty(x.shape, x.dtype)
@@ -48,48 +48,48 @@ def gelu_tanh(x: Array) -> Any:
 
 
 def gelu_tanh_grad(x: Array, t: Array, dy: Array) -> Any:
-    """See `sparkdl.ops.gelu.gelu_tanh_grad`."""
-    if not takes(x, t, dy):
+    """Compiled version of `sparkdl.ops.gelu.gelu_tanh_grad`."""
+    if not supports_dtypes(x, t, dy):
         return NotImplemented
-    dx, slope, bend = np.empty(x.shape, x.dtype), x.dtype.type(SLOPE), x.dtype.type(3 * CUBIC * SLOPE)
-    _gelu_tanh_grad(x.reshape(-1), t.reshape(-1), dy.reshape(-1), slope, bend, dx.reshape(-1))
+    dx, slope, cubic = np.empty(x.shape, x.dtype), x.dtype.type(SLOPE), x.dtype.type(3 * CUBIC * SLOPE)
+    _gelu_tanh_grad(x.reshape(-1), t.reshape(-1), dy.reshape(-1), slope, cubic, dx.reshape(-1))
     return dx
 
 
-@single_kernel
+@float32_kernel
 def _gelu(x: Real1, p: Real1, y: Real1, cdf: Real1) -> None:
     p0, p1, p2, p3, p4, p5, p6, p7, p8, p9 = p[0], p[1], p[2], p[3], p[4], p[5], p[6], p[7], p[8], p[9]
     for i in range(x.size):
         v = x[i]
         z = abs(v) * ROOT_HALF
         t = TWO / (TWO + z)
-        u = max(t, LEAST) * SCALE - SHIFT
+        u = max(t, T_FLOOR) * SCALE - SHIFT
         e = (((p0 * u + p1) * u + p2) * u + p3) * u + p4
         e = ((((e * u + p5) * u + p6) * u + p7) * u + p8) * u + p9
         tail = exp(e - z * z) * t * HALF
-        share = tail if v < 0 else ONE - tail
-        cdf[i] = share
-        y[i] = v * share
+        probability = tail if v < 0 else ONE - tail
+        cdf[i] = probability
+        y[i] = v * probability
 
 
-@single_kernel
+@float32_kernel
 def _gelu_grad(x: Real1, cdf: Real1, dy: Real1, dx: Real1) -> None:
     for i in range(x.size):
         dx[i] = dy[i] * (cdf[i] + x[i] * exp(-HALF * x[i] * x[i]) * DENSITY)
 
 
-@single_kernel
+@float32_kernel
 def _gelu_tanh(x: Real1, y: Real1, t: Real1) -> None:
     for i in range(x.size):
         v = x[i]
-        share = tanh((BEND * v * v + STEEP) * v)
-        t[i] = share
-        y[i] = v * (ONE + share) * HALF
+        tanh_v = tanh((CUBIC_TERM * v * v + LINEAR_TERM) * v)
+        t[i] = tanh_v
+        y[i] = v * (ONE + tanh_v) * HALF
 
 
 @kernel
-def _gelu_tanh_grad(x: Real1, t: Real1, dy: Real1, slope: Real, bend: Real, dx: Real1) -> None:
+def _gelu_tanh_grad(x: Real1, t: Real1, dy: Real1, slope: Real, cubic: Real, dx: Real1) -> None:
     one, half = x.dtype.type(1), x.dtype.type(0.5)
     for i in range(x.size):
-        v, share = x[i], t[i]
-        dx[i] = dy[i] * half * (one + share + v * (one - share * share) * (slope + bend * v * v))
+        v, tanh_v = x[i], t[i]
+        dx[i] = dy[i] * half * (one + tanh_v + v * (one - tanh_v * tanh_v) * (slope + cubic * v * v))

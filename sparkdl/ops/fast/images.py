@@ -1,16 +1,16 @@
-"""What kernels over images have in common."""
+"""Image padding for use inside numba kernels."""
 
 from __future__ import annotations
 
 from sparkdl._typing import Array
 from sparkdl.compiled import Real3, inline
 
-__all__ = ["place"]
+__all__ = ["copy_padded"]
 
 
 @inline
-def place(image: Real3, padded: Array, top: int, left: int) -> None:
-    """An image (H, W, C) into lines of which the first `top` rows and `left` pixels are padding; negative pads crop."""
+def copy_padded(image: Real3, padded: Array, top: int, left: int) -> None:
+    """Copy an image (H, W, C) into the 2-D buffer `padded` at pixel (top, left). Negative offsets crop."""
     height, width, c = image.shape
     lines = image.reshape(height, width * c)
     start, skipped = max(0, left) * c, max(0, -left) * c

@@ -1,4 +1,4 @@
-"""The compiled twin of products with int8 weights, for processors that have AVX2 or AVX-512."""
+"""Numba kernel for matrix multiplication with int8 weights on AVX2 and AVX-512."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Byte2, Real, Real2, exact_kernel, inline, takes
+from sparkdl.compiled import Byte2, Real, Real2, exact_kernel, inline, supports_dtypes
 from sparkdl.compiled.blas import multiplies_alone
 from sparkdl.compiled.byte_tiles import COLUMNS, GROUP, byte_tile, register_bytes
 from sparkdl.ops.int8 import STEPS, Int8Matrix
@@ -16,34 +16,34 @@ from sparkdl.ops.scratch import scratch
 __all__ = ["matmul_int8"]
 
 
-MOST_TERMS = 1 << 17  # of a sum: 127 * 127 times as many are within 32 bits
-ROWS = 120  # of a block of inputs, which the second-level cache holds
+MAX_TERMS = 1 << 17  # this many products of 127 * 127 still fit a 32-bit accumulator
+ROWS = 120  # input rows per block, sized for the L2 cache
 
 
 def matmul_int8(x: Array, W: Int8Matrix, bias: Array | None = None) -> Any:
-    """See `sparkdl.ops.int8.matmul_int8`."""
-    if not (register_bytes() and takes(x, W.scale) and len(W) < MOST_TERMS and multiplies_alone()):
+    """Compiled version of `sparkdl.ops.int8.matmul_int8`."""
+    if not (register_bytes() and supports_dtypes(x, W.scale) and len(W) < MAX_TERMS and multiplies_alone()):
         return NotImplemented
     columns, strips = W.shape[1], W.strips.reshape(len(W.strips), -1)
     y = np.empty((len(x), len(strips) * COLUMNS), x.dtype)
-    of_columns = np.zeros((3, y.shape[1]), x.dtype)
-    of_columns[:2, :columns] = W.scale, W.totals
+    column_params = np.zeros((3, y.shape[1]), x.dtype)
+    column_params[:2, :columns] = W.scale, W.totals
     if bias is not None:
-        of_columns[2, :columns] = bias
-    q, of_rows = scratch("int8", (ROWS, strips.shape[1] // COLUMNS), np.uint8), np.zeros((3, ROWS), x.dtype)
-    _product(np.ascontiguousarray(x), x.dtype.type(STEPS), strips, of_columns, y, q, of_rows)
+        column_params[2, :columns] = bias
+    q, row_params = scratch("int8", (ROWS, strips.shape[1] // COLUMNS), np.uint8), np.zeros((3, ROWS), x.dtype)
+    _matmul(np.ascontiguousarray(x), x.dtype.type(STEPS), strips, column_params, y, q, row_params)
     return y if y.shape[1] == columns else y[:, :columns].copy()
 
 
-TALL = 8 if register_bytes() == 64 else 3  # rows whose sums, with what they are made of, fit the 32 registers, or 16
-_flat, _tall = byte_tile(1), byte_tile(TALL)
+TILE_ROWS = 8 if register_bytes() == 64 else 3  # accumulators and operands must fit 32 or 16 registers
+_row_tile, _full_tile = byte_tile(1), byte_tile(TILE_ROWS)
 
 
 @inline
-def _ends(signed: Any, unsigned: Any, out: Any, out_unsigned: Any) -> None:
-    """The greatest and the least of 0 and of floats, whose bits these are; NaN where one is NaN.
+def _value_range(signed: Any, unsigned: Any, out: Any, out_unsigned: Any) -> None:
+    """Write max(0, row) and min(0, row) to `out`, given integer views of a row of floats. Propagates NaN.
 
-    As whole numbers, positive floats are in order, and of negative ones the least is the greatest.
+    Positive floats are ordered like their signed bits. The most negative float has the largest unsigned bits.
     """
     high, low = signed[0], unsigned[0]
     for k in range(len(signed)):
@@ -53,20 +53,20 @@ def _ends(signed: Any, unsigned: Any, out: Any, out_unsigned: Any) -> None:
         out[1] = 0
 
 
-@exact_kernel  # an input that is rounded the other way is another one
-def _product(x: Real2, steps: Real, w: Byte2, of_columns: Real2, y: Real2, q: Byte2, of_rows: Real2) -> None:
+@exact_kernel  # a rounding difference could change a quantized input by a whole step
+def _matmul(x: Real2, steps: Real, w: Byte2, column_params: Real2, y: Real2, q: Byte2, row_params: Real2) -> None:
     rows, columns = y.shape
     size, strip = q.shape[1], w.shape[1]
-    of_q, of_w, of_y, own = q.reshape(-1), w.reshape(-1), y.reshape(-1), of_columns.reshape(-1)
-    step, zero, ends = of_rows
+    flat_q, flat_w, flat_y, flat_params = q.reshape(-1), w.reshape(-1), y.reshape(-1), column_params.reshape(-1)
+    step, zero, ends = row_params
     for start in range(0, rows, ROWS):
         count = min(ROWS, rows - start)
         for t in range(count):
             row = x[start + t]
             if row.itemsize == 4:
-                _ends(row.view(np.int32), row.view(np.uint32), ends.view(np.int32), ends.view(np.uint32))
+                _value_range(row.view(np.int32), row.view(np.uint32), ends.view(np.int32), ends.view(np.uint32))
             else:
-                _ends(row.view(np.int64), row.view(np.uint64), ends.view(np.int64), ends.view(np.uint64))
+                _value_range(row.view(np.int64), row.view(np.uint64), ends.view(np.int64), ends.view(np.uint64))
             span = ends[0] - ends[1]
             rate = steps / span if 0 < span < np.inf else x.dtype.type(0)
             offset, into = np.rint(-ends[1] * rate), q[t]
@@ -74,12 +74,12 @@ def _product(x: Real2, steps: Real, w: Byte2, of_columns: Real2, y: Real2, q: By
             for k in range(len(row)):
                 into[k] = np.uint8(np.int32(np.rint(row[k] * rate) + offset))
         for s in range(len(w)):
-            t, right, more = 0, (of_w, s * strip), (own, s * COLUMNS, columns)
+            t, right, params = 0, (flat_w, s * strip), (flat_params, s * COLUMNS, columns)
             while t < count:
-                left, out = (of_q, t * size, size), (of_y, (start + t) * columns + s * COLUMNS, columns)
-                if count - t >= TALL:
-                    _tall(left, right, out, (step, zero, t), more, size // GROUP)
-                    t += TALL
+                left, out = (flat_q, t * size, size), (flat_y, (start + t) * columns + s * COLUMNS, columns)
+                if count - t >= TILE_ROWS:
+                    _full_tile(left, right, out, (step, zero, t), params, size // GROUP)
+                    t += TILE_ROWS
                 else:
-                    _flat(left, right, out, (step, zero, t), more, size // GROUP)
+                    _row_tile(left, right, out, (step, zero, t), params, size // GROUP)
                     t += 1

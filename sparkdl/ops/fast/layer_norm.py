@@ -1,4 +1,4 @@
-"""Compiled twins of the kernels of `sparkdl.ops.layer_norm`: each row, or sample, passes once through the cache."""
+"""Numba kernels for layer and group normalization, which process one cache-resident row or sample at a time."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Double2, Real, Real1, Real2, Real3, inline, kernel, takes
-from sparkdl.ops.norm import ROW_ELEMENTS, repeat, unfold
+from sparkdl.compiled import Double2, Real, Real1, Real2, Real3, inline, kernel, supports_dtypes
+from sparkdl.ops.norm import ROW_ELEMENTS, sum_per_channel, tile_channels
 
 __all__ = ["group_norm", "group_norm_grad", "layer_norm", "layer_norm_grad"]
 
-ROWS = 32  # rows summed in the dtype of x before they join a sum in float64
+ROWS = 32  # rows summed in the dtype of x before the partial sum is added to a float64 total
 
 
 def layer_norm(x: Array, gamma: Array, beta: Array, eps: float) -> Any:
-    """See `sparkdl.ops.layer_norm.layer_norm`."""
-    if not takes(x, gamma, beta):
+    """Compiled version of `sparkdl.ops.layer_norm.layer_norm`."""
+    if not supports_dtypes(x, gamma, beta):
         return NotImplemented
     y, mean, inv = np.empty(x.shape, x.dtype), np.empty((len(x), 1), x.dtype), np.empty((len(x), 1), x.dtype)
     _forward(np.ascontiguousarray(x), gamma, beta, x.dtype.type(eps), y, mean, inv)
@@ -26,8 +26,8 @@ def layer_norm(x: Array, gamma: Array, beta: Array, eps: float) -> Any:
 
 
 def layer_norm_grad(x: Array, dy: Array, gamma: Array, mean: Array, inv: Array) -> Any:
-    """See `sparkdl.ops.layer_norm.layer_norm_grad`."""
-    if not takes(x, dy, gamma, mean, inv):
+    """Compiled version of `sparkdl.ops.layer_norm.layer_norm_grad`."""
+    if not supports_dtypes(x, dy, gamma, mean, inv):
         return NotImplemented
     dx, sums = np.empty(x.shape, x.dtype), np.zeros((2, x.shape[1]))
     _backward(np.ascontiguousarray(x), np.ascontiguousarray(dy), gamma, mean, inv, dx, sums)
@@ -35,29 +35,29 @@ def layer_norm_grad(x: Array, dy: Array, gamma: Array, mean: Array, inv: Array) 
 
 
 def group_norm(x: Array, groups: int, gamma: Array, beta: Array, eps: float) -> Any:
-    """See `sparkdl.ops.layer_norm.group_norm`."""
-    if not takes(x, gamma, beta):
+    """Compiled version of `sparkdl.ops.layer_norm.group_norm`."""
+    if not supports_dtypes(x, gamma, beta):
         return NotImplemented
     n, _, c = x.shape
-    wide = _fold(x)
+    wide = _widen_rows(x)
     y, mean, inv = np.empty(wide.shape, x.dtype), np.empty((n, c), x.dtype), np.empty((n, c), x.dtype)
-    _groups(wide, groups, repeat(gamma, wide), repeat(beta, wide), x.dtype.type(eps), y, mean, inv)
+    _group_forward(wide, groups, tile_channels(gamma, wide), tile_channels(beta, wide), x.dtype.type(eps), y, mean, inv)
     return y.reshape(x.shape), mean[:, None], inv[:, None]
 
 
 def group_norm_grad(x: Array, dy: Array, groups: int, gamma: Array, mean: Array, inv: Array) -> Any:
-    """See `sparkdl.ops.layer_norm.group_norm_grad`."""
-    if not takes(x, dy, gamma, mean, inv):
+    """Compiled version of `sparkdl.ops.layer_norm.group_norm_grad`."""
+    if not supports_dtypes(x, dy, gamma, mean, inv):
         return NotImplemented
-    c, wide = x.shape[2], _fold(x)
+    c, wide = x.shape[2], _widen_rows(x)
     dx, sums = np.empty(wide.shape, x.dtype), np.zeros((2, wide.shape[2]))
-    _groups_back(wide, _fold(dy), groups, repeat(gamma, wide), mean[:, 0], inv[:, 0], dx, sums)
-    dgamma, dbeta = unfold(sums, c).astype(x.dtype)
+    _group_backward(wide, _widen_rows(dy), groups, tile_channels(gamma, wide), mean[:, 0], inv[:, 0], dx, sums)
+    dgamma, dbeta = sum_per_channel(sums, c).astype(x.dtype)
     return dx.reshape(x.shape), dgamma, dbeta
 
 
-def _fold(x: Array) -> Array:
-    """(N, P, C) -> (N, P/r, r C): several pixels of a sample to a row, as `sparkdl.ops.norm.fold` takes them."""
+def _widen_rows(x: Array) -> Array:
+    """Reshape (N, P, C) to (N, P / r, r C), so that rows are long enough to vectorize."""
     n, pixels, c = x.shape
     r = math.gcd(pixels, 1 << max(0, (ROW_ELEMENTS // c).bit_length() - 1))
     return np.ascontiguousarray(x).reshape(n, pixels // r, r * c)
@@ -66,17 +66,17 @@ def _fold(x: Array) -> Array:
 @kernel
 def _forward(x: Real2, gamma: Real1, beta: Real1, eps: Real, y: Real2, mean: Real2, inv: Real2) -> None:
     rows, width = x.shape
-    zero, share = x.dtype.type(0), x.dtype.type(1) / x.dtype.type(max(1, width))
+    zero, inv_count = x.dtype.type(0), x.dtype.type(1) / x.dtype.type(max(1, width))
     for r in range(rows):
         row, out = x[r], y[r]
         total, square = zero, zero
         for c in range(width):
             total += row[c]
-        m = total * share
+        m = total * inv_count
         for c in range(width):
             d = row[c] - m
             square += d * d
-        scale = x.dtype.type(1) / np.sqrt(square * share + eps)
+        scale = x.dtype.type(1) / np.sqrt(square * inv_count + eps)
         mean[r, 0], inv[r, 0] = m, scale
         for c in range(width):
             out[c] = (row[c] - m) * scale * gamma[c] + beta[c]
@@ -85,49 +85,51 @@ def _forward(x: Real2, gamma: Real1, beta: Real1, eps: Real, y: Real2, mean: Rea
 @kernel
 def _backward(x: Real2, dy: Real2, gamma: Real1, mean: Real2, inv: Real2, dx: Real2, sums: Double2) -> None:
     rows, width = x.shape
-    zero, share = x.dtype.type(0), x.dtype.type(1) / x.dtype.type(max(1, width))
+    zero, inv_count = x.dtype.type(0), x.dtype.type(1) / x.dtype.type(max(1, width))
     dgamma, dbeta, h = np.empty(width, x.dtype), np.empty(width, x.dtype), np.empty(width, x.dtype)
     for start in range(0, rows, ROWS):
         dgamma[:] = 0
         dbeta[:] = 0
         for r in range(start, min(start + ROWS, rows)):
             row, d, out = x[r], dy[r], dx[r]
-            m, scale, plain, along = mean[r, 0], inv[r, 0], zero, zero
+            m, scale, mean_d, mean_dh = mean[r, 0], inv[r, 0], zero, zero
             for c in range(width):
                 h[c] = (row[c] - m) * scale
             for c in range(width):
                 dgamma[c] += d[c] * h[c]
                 dbeta[c] += d[c]
             for c in range(width):
-                plain += d[c] * gamma[c]
-                along += d[c] * gamma[c] * h[c]
-            plain, along = plain * share, along * share
+                mean_d += d[c] * gamma[c]
+                mean_dh += d[c] * gamma[c] * h[c]
+            mean_d, mean_dh = mean_d * inv_count, mean_dh * inv_count
             for c in range(width):
-                out[c] = (d[c] * gamma[c] - plain - h[c] * along) * scale
+                out[c] = (d[c] * gamma[c] - mean_d - h[c] * mean_dh) * scale
         for c in range(width):
             sums[0, c] += dgamma[c]
             sums[1, c] += dbeta[c]
 
 
 @inline
-def _to_group_means(s: Any, channels: int, groups: int, share: Any) -> None:
-    """Put share times the sum over each group of channels in place of all of its sums, which repeat every C."""
+def _to_group_means(s: Any, channels: int, groups: int, inv_count: Any) -> None:
+    """Replace each per-channel sum in `s` by `inv_count` times the total of its channel group, in place."""
     size = channels // groups
     for group in range(groups):
-        total = share * 0
+        total = inv_count * 0
         for start in range(group * size, s.size, channels):
             for c in range(start, start + size):
                 total += s[c]
         for start in range(group * size, s.size, channels):
             for c in range(start, start + size):
-                s[c] = total * share
+                s[c] = total * inv_count
 
 
 @kernel
-def _groups(x: Real3, groups: int, gamma: Real1, beta: Real1, eps: Real, y: Real3, mean: Real2, inv: Real2) -> None:
+def _group_forward(
+    x: Real3, groups: int, gamma: Real1, beta: Real1, eps: Real, y: Real3, mean: Real2, inv: Real2
+) -> None:
     n, rows, width = x.shape
     channels = mean.shape[1]
-    one, share = x.dtype.type(1), x.dtype.type(groups) / x.dtype.type(max(1, rows * width))
+    one, inv_count = x.dtype.type(1), x.dtype.type(groups) / x.dtype.type(max(1, rows * width))
     m, q = np.empty(width, x.dtype), np.empty(width, x.dtype)
     for image in range(n):
         m[:] = 0
@@ -136,13 +138,13 @@ def _groups(x: Real3, groups: int, gamma: Real1, beta: Real1, eps: Real, y: Real
             row = x[image, r]
             for k in range(width):
                 m[k] += row[k]
-        _to_group_means(m, channels, groups, share)
+        _to_group_means(m, channels, groups, inv_count)
         for r in range(rows):
             row = x[image, r]
             for k in range(width):
                 d = row[k] - m[k]
                 q[k] += d * d
-        _to_group_means(q, channels, groups, share)
+        _to_group_means(q, channels, groups, inv_count)
         for k in range(width):
             q[k] = one / np.sqrt(q[k] + eps)
         for c in range(channels):
@@ -154,11 +156,11 @@ def _groups(x: Real3, groups: int, gamma: Real1, beta: Real1, eps: Real, y: Real
 
 
 @kernel
-def _groups_back(
+def _group_backward(
     x: Real3, dy: Real3, groups: int, gamma: Real1, mean: Real2, inv: Real2, dx: Real3, sums: Double2
 ) -> None:
     n, rows, width = x.shape
-    channels, share = mean.shape[1], x.dtype.type(groups) / x.dtype.type(max(1, rows * width))
+    channels, inv_count = mean.shape[1], x.dtype.type(groups) / x.dtype.type(max(1, rows * width))
     m, a, s, q = np.empty(width, x.dtype), np.empty(width, x.dtype), np.empty(width, x.dtype), np.empty(width, x.dtype)
     for image in range(n):
         for k in range(width):
@@ -176,8 +178,8 @@ def _groups_back(
             sums[1, k] += s[k]
             q[k] *= gamma[k]
             s[k] *= gamma[k]
-        _to_group_means(s, channels, groups, share)
-        _to_group_means(q, channels, groups, share)
+        _to_group_means(s, channels, groups, inv_count)
+        _to_group_means(q, channels, groups, inv_count)
         for k in range(width):  # dx = d (gamma inv) - (x - mean) (inv^2 <d h>) - inv <d>
             q[k] *= a[k] * a[k]
             s[k] *= a[k]

@@ -1,4 +1,4 @@
-"""Compiled twins of the curves of `sparkdl.ops.piecewise`: numbers are added to, and looked up, by their bins."""
+"""Numba kernels for piecewise-linear embeddings of numeric features, using per-bin prefix sums."""
 
 from __future__ import annotations
 
@@ -7,68 +7,68 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Index2, Real2, Real3, kernel, takes
+from sparkdl.compiled import Index2, Real2, Real3, kernel, supports_dtypes
 
 __all__ = ["piecewise", "piecewise_grad"]
 
 
 def piecewise(position: Array, z: Array, w: Array, v: Array, l: Array) -> Any:  # noqa: E741  # as in the formula
-    """See `sparkdl.ops.piecewise.piecewise`."""
-    if not takes(z, w, v, l):
+    """Compiled version of `sparkdl.ops.piecewise.piecewise`."""
+    if not supports_dtypes(z, w, v, l):
         return NotImplemented
-    b, f, z, w, v, l = map(np.ascontiguousarray, (*_parted(position, w.dtype), z, w, v, l))  # noqa: E741
+    b, f, z, w, v, l = map(np.ascontiguousarray, (*_split_position(position, w.dtype), z, w, v, l))  # noqa: E741
     y = np.empty((*position.shape, w.shape[2]), w.dtype)
-    _curves(b, f, z, w, v, l, np.empty_like(w), y)
+    _forward(b, f, z, w, v, l, np.empty_like(w), y)
     return y
 
 
 def piecewise_grad(position: Array, z: Array, dy: Array, bins: int) -> Any:
-    """See `sparkdl.ops.piecewise.piecewise_grad`."""
-    if not takes(z, dy):
+    """Compiled version of `sparkdl.ops.piecewise.piecewise_grad`."""
+    if not supports_dtypes(z, dy):
         return NotImplemented
-    numbers, dim = dy.shape[1:]
-    dw, dv, dl = (np.zeros(shape, dy.dtype) for shape in ((numbers, bins + 1, dim), (numbers, dim), (numbers, dim)))
-    b, f, z, dy = map(np.ascontiguousarray, (*_parted(position, dy.dtype), z, dy))
-    _slopes(b, f, z, dy, np.zeros_like(dw), dw, dv, dl)
+    features, dim = dy.shape[1:]
+    dw, dv, dl = (np.zeros(shape, dy.dtype) for shape in ((features, bins + 1, dim), (features, dim), (features, dim)))
+    b, f, z, dy = map(np.ascontiguousarray, (*_split_position(position, dy.dtype), z, dy))
+    _backward(b, f, z, dy, np.zeros_like(dw), dw, dv, dl)
     return dw, dv, dl
 
 
-def _parted(position: Array, dtype: Any) -> tuple[Array, Array]:
-    """Bins, -1 for a missing number, and fractions."""
+def _split_position(position: Array, dtype: Any) -> tuple[Array, Array]:
+    """Split positions into bin indices (-1 for a missing value) and fractions within the bin."""
     b = np.floor(position)
     return b.astype(np.int64), (position - b).astype(dtype, copy=False)
 
 
 @kernel
-def _curves(b: Index2, f: Real2, z: Real2, w: Real3, v: Real2, l: Real2, reached: Real3, y: Real3) -> None:  # noqa: E741
-    numbers, rows, dim = w.shape
-    for j in range(numbers):  # reached[j, b] = v + sum_{m<b} w_m
+def _forward(b: Index2, f: Real2, z: Real2, w: Real3, v: Real2, l: Real2, prefix: Real3, y: Real3) -> None:  # noqa: E741
+    features, rows, dim = w.shape
+    for j in range(features):  # prefix[j, b] = v + sum_{m<b} w_m
         for k in range(dim):
-            reached[j, 0, k] = v[j, k]
+            prefix[j, 0, k] = v[j, k]
         for m in range(1, rows):
-            below, before, here = reached[j, m - 1], w[j, m - 1], reached[j, m]
+            below, before, here = prefix[j, m - 1], w[j, m - 1], prefix[j, m]
             for k in range(dim):
                 here[k] = below[k] + before[k]
     for n in range(len(b)):
-        for j in range(numbers):
-            out, at, part, value, line = y[n, j], b[n, j], f[n, j], z[n, j], l[j]
-            start, slope = (v[j], w[j, rows - 1]) if at < 0 else (reached[j, at], w[j, at])
+        for j in range(features):
+            out, at, fraction, value, line = y[n, j], b[n, j], f[n, j], z[n, j], l[j]
+            start, slope = (v[j], w[j, rows - 1]) if at < 0 else (prefix[j, at], w[j, at])
             if at < 0:
                 for k in range(dim):
                     out[k] = start[k] + slope[k]
             else:
                 for k in range(dim):
-                    out[k] = start[k] + part * slope[k]
+                    out[k] = start[k] + fraction * slope[k]
             for k in range(dim):
                 out[k] += value * line[k]
 
 
 @kernel
-def _slopes(b: Index2, f: Real2, z: Real2, dy: Real3, reached: Real3, dw: Real3, dv: Real2, dl: Real2) -> None:
-    numbers, rows, dim = dw.shape
+def _backward(b: Index2, f: Real2, z: Real2, dy: Real3, prefix: Real3, dw: Real3, dv: Real2, dl: Real2) -> None:
+    features, rows, dim = dw.shape
     for n in range(len(b)):
-        for j in range(numbers):
-            d, at, part, value, to_v, to_l = dy[n, j], b[n, j], f[n, j], z[n, j], dv[j], dl[j]
+        for j in range(features):
+            d, at, fraction, value, to_v, to_l = dy[n, j], b[n, j], f[n, j], z[n, j], dv[j], dl[j]
             for k in range(dim):
                 to_v[k] += d[k]
                 to_l[k] += value * d[k]
@@ -77,13 +77,13 @@ def _slopes(b: Index2, f: Real2, z: Real2, dy: Real3, reached: Real3, dw: Real3,
                 for k in range(dim):
                     missing[k] += d[k]
             else:
-                here, after = dw[j, at], reached[j, at]
+                here, after = dw[j, at], prefix[j, at]
                 for k in range(dim):
-                    here[k] += part * d[k]
+                    here[k] += fraction * d[k]
                     after[k] += d[k]
-    for j in range(numbers):  # w_m is part of all sums that end beyond it
+    for j in range(features):  # w_m contributes to all later bins
         for m in range(rows - 2, -1, -1):
-            above, to_w, here = reached[j, m + 1], dw[j, m], reached[j, m]
+            above, to_w, here = prefix[j, m + 1], dw[j, m], prefix[j, m]
             for k in range(dim):
                 to_w[k] += above[k]
                 here[k] += above[k]

@@ -1,7 +1,7 @@
-"""Compiled twins of the kernels of `sparkdl.ops.pool`: they work over rows of an image, as pixels may be short.
+"""Numba kernels for pooling, vectorized over image rows because a pixel may have few channels.
 
-With a stride s a row's columns are put in another order, 0, s, 2 s, ..., then 1, s + 1, ...: what element j of a row's
-windows sees lies side by side there. The tables that say where hold offsets of numbers, not of pixels.
+For stride s, a row's pixels are permuted to 0, s, 2s, ..., 1, s + 1, ..., which makes the inputs of each window column
+contiguous. The index arrays hold element offsets, not pixel offsets.
 """
 
 from __future__ import annotations
@@ -12,119 +12,118 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Byte2, Index1, Index2, Real2, kernel, takes
-from sparkdl.ops.fast.halving import halves, halving, halving_grad, largest_of_four
-from sparkdl.ops.fast.order import blocks, take
-from sparkdl.ops.pool import row_share
+from sparkdl.compiled import Byte2, Index1, Index2, Real2, kernel, supports_dtypes
+from sparkdl.ops.fast.gather import block_offsets, take
+from sparkdl.ops.fast.pool2x2 import max_pool_2x2, max_pool_2x2_grad, max_values_2x2, supports_2x2
+from sparkdl.ops.pool import averaging_weights
 from sparkdl.ops.window import Pair, Window
 
 __all__ = ["avg_pool", "avg_pool_grad", "largest", "max_pool", "max_pool_grad"]
 
-LEAST_ROW = 64  # numbers in a row: shorter ones are better taken an image at a time, as NumPy does
+MIN_ROW_ELEMENTS = 64  # NumPy is faster for rows with fewer elements
 
 
-class _Columns(NamedTuple):
-    """Tables for rows of W pixels and OW windows of C channels."""
+class _RowIndices(NamedTuple):
+    """Precomputed indices for pooling one image row."""
 
-    order: Array  # where the blocks of numbers of the other order start in a row; none for stride 1
-    back: Array  # the inverse
-    runs: Array  # (kw, 4): of element j, where it starts in that order, in which window, and how far it goes; and how
-    # far the windows go for which it lies left of the image
+    order: Array  # block offsets that permute a row; empty for stride 1
+    back: Array  # the inverse permutation
+    runs: Array  # (kw, 4): per window column, the input offset, output offset, length and extent of left padding
 
 
 def max_pool(x: Array, win: Window) -> Any:
-    """See `sparkdl.ops.pool.max_pool`."""
-    if halves(x, win):
-        return halving(x)
-    if not _serves(x, x.shape[2], win) or win.kernel[0] * win.kernel[1] > 255:
+    """Compiled version of `sparkdl.ops.pool.max_pool`."""
+    if supports_2x2(x, win):
+        return max_pool_2x2(x)
+    if not _is_supported(x, x.shape[2], win) or win.kernel[0] * win.kernel[1] > 255:
         return NotImplemented
     n, height, width, c = x.shape
     oh, ow = win.out_size((height, width))
     y, at = np.empty((n, oh, ow, c), x.dtype), np.empty((n, oh, ow, c), np.uint8)
-    columns = _columns(width, ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
+    columns = _row_indices(width, ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
     rows = height, oh, win.kernel[0], win.stride[0], win.pads[0][0]
-    _max(_rows(x), *rows, columns.order, columns.runs, _rows(y), _rows(at))
+    _max_with_indices(_as_rows(x), *rows, columns.order, columns.runs, _as_rows(y), _as_rows(at))
     return y, at
 
 
 def largest(x: Array, win: Window) -> Any:
-    """See `sparkdl.ops.pool.largest`."""
-    if halves(x, win):
-        return largest_of_four(x)
-    if not _serves(x, x.shape[2], win):
+    """Compiled version of `sparkdl.ops.pool.largest`."""
+    if supports_2x2(x, win):
+        return max_values_2x2(x)
+    if not _is_supported(x, x.shape[2], win):
         return NotImplemented
     n, height, width, c = x.shape
     oh, ow = win.out_size((height, width))
     y = np.empty((n, oh, ow, c), x.dtype)
-    columns = _columns(width, ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
+    columns = _row_indices(width, ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
     rows = height, oh, win.kernel[0], win.stride[0], win.pads[0][0]
-    _largest(_rows(x), *rows, columns.order, columns.runs, _rows(y))
+    _max_values(_as_rows(x), *rows, columns.order, columns.runs, _as_rows(y))
     return y
 
 
 def max_pool_grad(dy: Array, at: Array, size: Pair, win: Window) -> Any:
-    """See `sparkdl.ops.pool.max_pool_grad`."""
-    if halves(dy, win) and at.dtype == np.uint8:
-        return halving_grad(dy, at, size)
-    if not _serves(dy, size[1], win) or at.dtype != np.uint8:
+    """Compiled version of `sparkdl.ops.pool.max_pool_grad`."""
+    if supports_2x2(dy, win) and at.dtype == np.uint8:
+        return max_pool_2x2_grad(dy, at, size)
+    if not _is_supported(dy, size[1], win) or at.dtype != np.uint8:
         return NotImplemented
     n, oh, ow, c = dy.shape
     dx = np.empty((n, *size, c), dy.dtype)
-    columns = _columns(size[1], ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
+    columns = _row_indices(size[1], ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
     rows = size[0], oh, win.kernel[0], win.stride[0], win.pads[0][0]
-    _max_back(_rows(dy), _rows(at), *rows, columns.back, columns.runs, _rows(dx))
+    _max_grad(_as_rows(dy), _as_rows(at), *rows, columns.back, columns.runs, _as_rows(dx))
     return dx
 
 
 def avg_pool(x: Array, win: Window, counts: Array) -> Any:
-    """See `sparkdl.ops.pool.avg_pool`."""
-    if not _serves(x, x.shape[2], win):
+    """Compiled version of `sparkdl.ops.pool.avg_pool`."""
+    if not _is_supported(x, x.shape[2], win):
         return NotImplemented
     n, height, width, c = x.shape
     oh, ow = win.out_size((height, width))
     y = np.empty((n, oh, ow, c), x.dtype)
-    columns = _columns(width, ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
+    columns = _row_indices(width, ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
     rows = height, oh, win.kernel[0], win.stride[0], win.pads[0][0]
-    _avg(_rows(x), row_share(counts, y), *rows, columns.order, columns.runs, _rows(y))
+    _avg(_as_rows(x), averaging_weights(counts, y), *rows, columns.order, columns.runs, _as_rows(y))
     return y
 
 
 def avg_pool_grad(dy: Array, size: Pair, win: Window, counts: Array) -> Any:
-    """See `sparkdl.ops.pool.avg_pool_grad`."""
-    if not _serves(dy, size[1], win):
+    """Compiled version of `sparkdl.ops.pool.avg_pool_grad`."""
+    if not _is_supported(dy, size[1], win):
         return NotImplemented
     n, oh, ow, c = dy.shape
     dx = np.empty((n, *size, c), dy.dtype)
-    columns = _columns(size[1], ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
+    columns = _row_indices(size[1], ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
     rows = size[0], oh, win.kernel[0], win.stride[0], win.pads[0][0]
-    _avg_back(_rows(dy), row_share(counts, dy), *rows, columns.back, columns.runs, _rows(dx))
+    _avg_grad(_as_rows(dy), averaging_weights(counts, dy), *rows, columns.back, columns.runs, _as_rows(dx))
     return dx
 
 
-def _serves(x: Array, width: int, win: Window) -> bool:
-    return takes(x) and win.dilation == (1, 1) and width * x.shape[3] >= LEAST_ROW
+def _is_supported(x: Array, width: int, win: Window) -> bool:
+    return supports_dtypes(x) and win.dilation == (1, 1) and width * x.shape[3] >= MIN_ROW_ELEMENTS
 
 
-def _rows(x: Array) -> Array:
-    """(N, H, W, C) -> (N H, W C)."""
+def _as_rows(x: Array) -> Array:
+    """Reshape (N, H, W, C) to contiguous image rows (N H, W C)."""
     n, h, w, c = x.shape
     return np.ascontiguousarray(x).reshape(n * h, w * c)
 
 
 @functools.lru_cache(64)
-def _columns(width: int, out: int, channels: int, kernel: int, stride: int, left: int) -> _Columns:
+def _row_indices(width: int, out: int, channels: int, kernel: int, stride: int, left: int) -> _RowIndices:
     order = np.argsort(np.arange(width) % stride, kind="stable")
     place, at = np.argsort(order), np.arange(kernel) - left
     first = np.maximum(0, -(at // stride))
     count = np.maximum(0, np.minimum(out, (width - 1 - at) // stride + 1) - first)
     start = place[np.clip(first * stride + at, 0, width - 1)]
     runs = np.vstack((np.where(count > 0, (start, first, count), 0), np.minimum(first, out))).T * channels
-    there, back = (blocks(v[: width if stride > 1 else 0], channels) for v in (order, place))
-    return _Columns(there, back, np.ascontiguousarray(runs))
+    there, back = (block_offsets(v[: width if stride > 1 else 0], channels) for v in (order, place))
+    return _RowIndices(there, back, np.ascontiguousarray(runs))
 
 
 @kernel
-def _max(
+def _max_with_indices(
     x: Real2, height: int, out: int, kh: int, sh: int, top: int, order: Index1, runs: Index2, y: Real2, at: Byte2
 ) -> None:
     line, place = np.empty(x.shape[1], x.dtype), np.empty(y.shape[1], x.dtype)
@@ -133,7 +132,7 @@ def _max(
         first_row, best, taken = r // out * height + h, y[r], at[r]
         best[:] = -np.inf
         top_row = max(0, -h)
-        place[:] = top_row * len(runs)  # of the first element on the image, as nothing may exceed -inf
+        place[:] = top_row * len(runs)  # default to the first unpadded element, in case all inputs are -inf
         for j in range(len(runs)):
             for k in range(runs[j, 3]):
                 place[k] = top_row * len(runs) + j + 1
@@ -155,7 +154,7 @@ def _max(
 
 
 @kernel
-def _largest(
+def _max_values(
     x: Real2, height: int, out: int, kh: int, sh: int, top: int, order: Index1, runs: Index2, y: Real2
 ) -> None:
     best, line = np.empty(x.shape[1], x.dtype), np.empty(x.shape[1], x.dtype)
@@ -168,24 +167,24 @@ def _largest(
                 v, w = row[k], best[k]
                 best[k] = w if (v <= w) | (w != w) else v
         take(best, order, line)
-        row, found = line if order.size else best, y[r]
-        found[:] = -np.inf
+        row, maxima = line if order.size else best, y[r]
+        maxima[:] = -np.inf
         for j in range(len(runs)):
             start, first, count = runs[j, 0], runs[j, 1], runs[j, 2]
-            part, target = row[start : start + count], found[first : first + count]
+            part, target = row[start : start + count], maxima[first : first + count]
             for k in range(count):
                 v, w = part[k], target[k]
                 target[k] = w if (v <= w) | (w != w) else v
 
 
 @kernel
-def _max_back(
+def _max_grad(
     dy: Real2, at: Byte2, height: int, out: int, kh: int, sh: int, top: int, back: Index1, runs: Index2, dx: Real2
 ) -> None:
     zero, line = dx.dtype.type(0), np.empty(dx.shape[1], dx.dtype)
     for r in range(len(dx)):
         image, h = r // height, r % height + top
-        source = h // sh  # the last row of windows that may see this row, with the first of its elements that do
+        source = h // sh  # the last output row whose window can cover this input row
         i = h - source * sh
         row = line if back.size else dx[r]
         row[:] = 0
@@ -204,7 +203,7 @@ def _max_back(
 
 @kernel
 def _avg(
-    x: Real2, share: Real2, height: int, out: int, kh: int, sh: int, top: int, order: Index1, runs: Index2, y: Real2
+    x: Real2, weights: Real2, height: int, out: int, kh: int, sh: int, top: int, order: Index1, runs: Index2, y: Real2
 ) -> None:
     total, line = np.empty(x.shape[1], x.dtype), np.empty(x.shape[1], x.dtype)
     for r in range(len(y)):
@@ -215,7 +214,7 @@ def _avg(
             for k in range(len(row)):
                 total[k] += row[k]
         take(total, order, line)
-        row, mean, scale = line if order.size else total, y[r], share[h]
+        row, mean, scale = line if order.size else total, y[r], weights[h]
         mean[:] = 0
         for j in range(len(runs)):
             start, first, count = runs[j, 0], runs[j, 1], runs[j, 2]
@@ -227,18 +226,18 @@ def _avg(
 
 
 @kernel
-def _avg_back(
-    dy: Real2, share: Real2, height: int, out: int, kh: int, sh: int, top: int, back: Index1, runs: Index2, dx: Real2
+def _avg_grad(
+    dy: Real2, weights: Real2, height: int, out: int, kh: int, sh: int, top: int, back: Index1, runs: Index2, dx: Real2
 ) -> None:
     total, line = np.empty(dy.shape[1], dx.dtype), np.empty(dx.shape[1], dx.dtype)
     for r in range(len(dx)):
         image, h = r // height, r % height + top
-        source = h // sh  # the last row of windows that may see this row, with the first of its elements that do
+        source = h // sh  # the last output row whose window can cover this input row
         i = h - source * sh
         total[:] = 0
         while i < kh:
             if 0 <= source < out:
-                d, scale = dy[image * out + source], share[source]
+                d, scale = dy[image * out + source], weights[source]
                 for k in range(len(d)):
                     total[k] += d[k] * scale[k]
             i, source = i + sh, source - 1

@@ -1,4 +1,4 @@
-"""Sums of products over strided operands, in tiles: the loops that convolutions by definition have in common."""
+"""Tiled multiply-accumulate loops over strided operands, shared by the matmul and convolution kernels."""
 
 from __future__ import annotations
 
@@ -10,17 +10,16 @@ from sparkdl.compiled.tiles import BYTES, tile, wide
 
 __all__ = ["lanewise_products", "products"]
 
-WIDE = wide()  # then 32 registers hold the sums of a tile of 16 vectors, else 16 those of 6, of two registers each
+AVX512 = wide()  # AVX-512 has registers for 16 accumulator vectors; AVX2 for 6, at two registers each
 
 
-def _rows(most: int, vectors: int, whole: bool = False, lanewise: bool = False) -> Callable[..., None]:
-    """Tiles of one kind for t < count and first <= f < stop, of `most` rows and at last fewer, for kernels."""
+def _build_tile_loop(max_rows: int, vectors: int, whole: bool = False, lanewise: bool = False) -> Callable[..., None]:
+    """Build a loop that covers rows t < count and columns first <= f < stop with tiles of up to `max_rows` rows."""
     one, two, three, four = (tile(rows, vectors, whole, lanewise) for rows in (1, 2, 3, 4))
-    eight = tile(8, vectors, whole, lanewise) if most >= 8 else four
-    largest = tile(most, vectors, whole, lanewise)
+    eight = tile(8, vectors, whole, lanewise) if max_rows >= 8 else four
+    largest = tile(max_rows, vectors, whole, lanewise)
     width = vectors * BYTES
 
-    @inline
     def run(a: Any, b: Any, c: Any, d: Any, size: tuple[int, int], count: int, first: int, stop: int) -> None:
         for f in range(first, stop, width // a[0].itemsize):
             bf, left = (b[0], b[1] + f, b[2], b[3]), stop - f
@@ -29,52 +28,58 @@ def _rows(most: int, vectors: int, whole: bool = False, lanewise: bool = False) 
             while t < count:
                 at = (a[0], a0 + t * a[2], a[2], a[3], a[4])
                 ct, dt = (c[0], c0 + t * c[2], c[2]), (d[0], d0 + t * d[2], d[2])
-                more = count - t
-                if more >= most:
+                remaining = count - t
+                if remaining >= max_rows:
                     largest(at, bf, ct, dt, size, left)
-                    t += most
-                elif most > 8 and more >= 8:
+                    t += max_rows
+                elif max_rows > 8 and remaining >= 8:
                     eight(at, bf, ct, dt, size, left)
                     t += 8
-                elif most > 4 and more >= 4:
+                elif max_rows > 4 and remaining >= 4:
                     four(at, bf, ct, dt, size, left)
                     t += 4
-                elif more == 3:
+                elif remaining == 3:
                     three(at, bf, ct, dt, size, left)
                     t += 3
-                elif more == 2:
+                elif remaining == 2:
                     two(at, bf, ct, dt, size, left)
                     t += 2
                 else:
                     one(at, bf, ct, dt, size, left)
                     t += 1
 
-    return run
+    # numba names symbols by qualified name and a per-process counter. Kernels are compiled by different processes in
+    # any order, so two variants could get the same symbol, and the linker would then use one for both.
+    run.__qualname__ = f"tile_loop_{max_rows}_{vectors}_{whole}_{lanewise}"
+    return inline(run)
 
 
-PAIRS = _rows(8, 2)  # where WIDE
-WHOLES = _rows(6, 1, whole=True)  # of 16 registers none is left to say which lanes there are
-SINGLES = _rows(16 if WIDE else 4, 1)
-LANEWISE_WHOLES, LANEWISE = (_rows(4, 1, whole, lanewise=True) for whole in (True, False))
+PAIRS = _build_tile_loop(8, 2)  # AVX-512 only
+UNMASKED = _build_tile_loop(6, 1, whole=True)  # AVX2 has no register to spare for a mask
+SINGLES = _build_tile_loop(16 if AVX512 else 4, 1)
+LANEWISE_UNMASKED, LANEWISE = (_build_tile_loop(4, 1, whole, lanewise=True) for whole in (True, False))
 
 
 @inline
 def products(a: Any, b: Any, c: Any, d: Any, size: tuple[int, int], count: int, width: int) -> None:
-    """The sums of `sparkdl.compiled.tiles` for t < count, f < width; c must not overlap a or b."""
+    """Compute the product defined in `sparkdl.compiled.tiles.tile` for `count` rows and `width` columns.
+
+    The output c must not overlap a or b.
+    """
     lanes = BYTES // a[0].itemsize
-    if WIDE:  # all but the last vector, if their number is odd
+    if AVX512:  # all but the last vector, if their number is odd
         done = (width + lanes - 1) // (2 * lanes) * 2 * lanes
         PAIRS(a, b, c, d, size, count, 0, min(done, width))
     else:
         done = width // lanes * lanes
-        WHOLES(a, b, c, d, size, count, 0, done)
+        UNMASKED(a, b, c, d, size, count, 0, done)
     SINGLES(a, b, c, d, size, count, done, width)
 
 
 @inline
 def lanewise_products(a: Any, b: Any, c: Any, d: Any, size: tuple[int, int], count: int, width: int) -> None:
-    """The same sums lane by lane."""
+    """Like `products`, but with a separate left operand for each column, as depthwise convolution needs."""
     lanes = BYTES // a[0].itemsize
     done = width // lanes * lanes
-    LANEWISE_WHOLES(a, b, c, d, size, count, 0, done)
+    LANEWISE_UNMASKED(a, b, c, d, size, count, 0, done)
     LANEWISE(a, b, c, d, size, count, done, width)

@@ -1,6 +1,6 @@
-"""Compiled twins of the steps of `sparkdl.ops.recurrent`, in float32: a row passes once through the first-level cache.
+"""Float32 numba kernels for LSTM and GRU time steps, which process one cache-resident row at a time.
 
-Each loop writes to one array, so that it is turned into vector instructions without many tests for overlap.
+Each loop writes to a single array, so that LLVM can vectorize it with few aliasing checks.
 """
 
 from __future__ import annotations
@@ -10,45 +10,45 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Real1, Real2, single_kernel
+from sparkdl.compiled import Real1, Real2, float32_kernel
 from sparkdl.ops.fast.elementary import sigmoid, tanh
 
 __all__ = ["gru_step", "gru_step_grad", "lstm_step", "lstm_step_grad"]
 
 
 def lstm_step(G: Array, a: Array, c: Array, new_c: Array, squashed: Array, h: Array) -> Any:
-    """See `sparkdl.ops.recurrent.lstm_step`."""
-    if not _serves(G, a, c, new_c, squashed, h):
+    """Compiled version of `sparkdl.ops.recurrent.lstm_step`."""
+    if not _is_supported(G, a, c, new_c, squashed, h):
         return NotImplemented
     return _lstm(G, a, c, new_c, squashed, h)
 
 
 def lstm_step_grad(gates: Array, c: Array, squashed: Array, dh: Array, dc: Array, dG: Array) -> Any:
-    """See `sparkdl.ops.recurrent.lstm_step_grad`."""
-    if not _serves(gates, c, squashed, dh, dc, dG):
+    """Compiled version of `sparkdl.ops.recurrent.lstm_step_grad`."""
+    if not _is_supported(gates, c, squashed, dh, dc, dG):
         return NotImplemented
     return _lstm_grad(gates, c, squashed, dh, dc, dG)
 
 
 def gru_step(G: Array, a: Array, b: Array, h: Array, q: Array, new_h: Array) -> Any:
-    """See `sparkdl.ops.recurrent.gru_step`."""
-    if not _serves(G, a, b, h, q, new_h):
+    """Compiled version of `sparkdl.ops.recurrent.gru_step`."""
+    if not _is_supported(G, a, b, h, q, new_h):
         return NotImplemented
     return _gru(G, a, b, h, q, new_h)
 
 
 def gru_step_grad(gates: Array, h: Array, q: Array, dh: Array, dG: Array, dq: Array, d: Array) -> Any:
-    """See `sparkdl.ops.recurrent.gru_step_grad`."""
-    if not _serves(gates, h, q, dh, dG, dq, d):
+    """Compiled version of `sparkdl.ops.recurrent.gru_step_grad`."""
+    if not _is_supported(gates, h, q, dh, dG, dq, d):
         return NotImplemented
     return _gru_grad(gates, h, q, dh, dG, dq, d)
 
 
-def _serves(*arrays: Array) -> bool:
+def _is_supported(*arrays: Array) -> bool:
     return all(v.dtype == np.float32 and v.flags.c_contiguous for v in arrays)
 
 
-@single_kernel
+@float32_kernel
 def _lstm(G: Real2, a: Real2, c: Real2, new_c: Real2, squashed: Real2, h: Real2) -> None:
     rows, units = c.shape
     for n in range(rows):
@@ -67,7 +67,7 @@ def _lstm(G: Real2, a: Real2, c: Real2, new_c: Real2, squashed: Real2, h: Real2)
             out[k] = o[k] * s[k]
 
 
-@single_kernel
+@float32_kernel
 def _lstm_grad(gates: Real2, c: Real2, squashed: Real2, dh: Real2, dc: Real2, dG: Real2) -> None:
     rows, units = c.shape
     one = gates.dtype.type(1)
@@ -89,7 +89,7 @@ def _lstm_grad(gates: Real2, c: Real2, squashed: Real2, dh: Real2, dc: Real2, dG
             e[k] *= f[k]
 
 
-@single_kernel
+@float32_kernel
 def _gru(G: Real2, a: Real2, b: Real1, h: Real2, q: Real2, new_h: Real2) -> None:
     rows, units = h.shape
     for m in range(rows):
@@ -105,7 +105,7 @@ def _gru(G: Real2, a: Real2, b: Real1, h: Real2, q: Real2, new_h: Real2) -> None
             out[k] = n[k] + z[k] * (old[k] - n[k])
 
 
-@single_kernel
+@float32_kernel
 def _gru_grad(gates: Real2, h: Real2, q: Real2, dh: Real2, dG: Real2, dq: Real2, d: Real2) -> None:
     rows, units = h.shape
     one = gates.dtype.type(1)

@@ -1,6 +1,6 @@
-"""The transforms of `sparkdl.ops.winograd`, compiled: each tile passes through registers once for each axis.
+"""Numba kernels for the Winograd transforms, applied to one axis of a tile at a time.
 
-Constants take the dtype of the arrays: numba would compute in float64 with a plain number.
+Constants are cast to the arrays' dtype, because a Python literal would promote the arithmetic to float64.
 """
 
 from __future__ import annotations
@@ -10,64 +10,72 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Real1, Real2, Real3, Real4, kernel, takes
+from sparkdl.compiled import Real1, Real2, Real3, Real4, kernel, supports_dtypes
 from sparkdl.ops.scratch import scratch
 from sparkdl.ops.window import Block, Window
 
-__all__ = ["gather_outputs", "narrow_filters", "scatter_inputs", "scatter_slopes", "widen_filters"]
+__all__ = [
+    "transform_filter_grads",
+    "transform_filters",
+    "transform_inputs",
+    "transform_output_grads",
+    "transform_outputs",
+]
 
-PIECE = 512  # entries of a filter bank that pass through the first-level cache at a time
+BLOCK = 512  # filter elements per block, sized for the L1 cache
 
 
-def scatter_inputs(x: Array, block: Block, win: Window, cols: int, planes: Array, m: int) -> Any:
-    """See `sparkdl.ops.winograd.scatter_inputs`."""
-    if not takes(x, planes):
+def transform_inputs(x: Array, block: Block, win: Window, cols: int, planes: Array, m: int) -> Any:
+    """Compiled version of `sparkdl.ops.winograd.transform_inputs`."""
+    if not supports_dtypes(x, planes):
         return NotImplemented
     images, rows = block
     part = np.ascontiguousarray(x[images])
-    return (_inputs2 if m == 2 else _inputs4)(part, rows.start, rows.stop, cols, win.pads[0][0], win.pads[1][0], planes)
+    return (_transform_inputs2 if m == 2 else _transform_inputs4)(
+        part, rows.start, rows.stop, cols, win.pads[0][0], win.pads[1][0], planes
+    )
 
 
-def gather_outputs(planes: Array, y: Array, b: Array, m: int) -> Any:
-    """See `sparkdl.ops.winograd.gather_outputs`."""
-    if not takes(planes, y, b) or not y.flags.c_contiguous:
+def transform_outputs(planes: Array, y: Array, b: Array, m: int) -> Any:
+    """Compiled version of `sparkdl.ops.winograd.transform_outputs`."""
+    if not supports_dtypes(planes, y, b) or not y.flags.c_contiguous:
         return NotImplemented
-    return (_outputs2 if m == 2 else _outputs4)(planes, y, np.ascontiguousarray(b))
+    return (_transform_outputs2 if m == 2 else _transform_outputs4)(planes, y, np.ascontiguousarray(b))
 
 
-def scatter_slopes(dy: Array, planes: Array, m: int) -> Any:
-    """See `sparkdl.ops.winograd.scatter_slopes`."""
-    if not takes(dy, planes):
+def transform_output_grads(dy: Array, planes: Array, m: int) -> Any:
+    """Compiled version of `sparkdl.ops.winograd.transform_output_grads`."""
+    if not supports_dtypes(dy, planes):
         return NotImplemented
-    return (_slopes2 if m == 2 else _slopes4)(np.ascontiguousarray(dy), planes)
+    return (_transform_grads2 if m == 2 else _transform_grads4)(np.ascontiguousarray(dy), planes)
 
 
-def widen_filters(W: Array, G: Array) -> Any:
-    """See `sparkdl.ops.winograd.widen_filters`."""
-    if not takes(W, G):
+def transform_filters(W: Array, G: Array) -> Any:
+    """Compiled version of `sparkdl.ops.winograd.transform_filters`."""
+    if not supports_dtypes(W, G):
         return NotImplemented
     _, _, c, f = W.shape
     U = scratch("winograd_U", (len(G) ** 2, c, f), W.dtype)
-    _widen(np.ascontiguousarray(W).reshape(3, 3, c * f), G, U.reshape(len(G), len(G), c * f))
+    _transform_filters(np.ascontiguousarray(W).reshape(3, 3, c * f), G, U.reshape(len(G), len(G), c * f))
     return U
 
 
-def narrow_filters(dU: Array, G: Array) -> Any:
-    """See `sparkdl.ops.winograd.narrow_filters`."""
-    if not takes(dU, G):
+def transform_filter_grads(dU: Array, G: Array) -> Any:
+    """Compiled version of `sparkdl.ops.winograd.transform_filter_grads`."""
+    if not supports_dtypes(dU, G):
         return NotImplemented
     _, c, f = dU.shape
     dW = np.empty((3, 3, c, f), dU.dtype)
-    _narrow(dU.reshape(len(G), len(G), c * f), G, dW.reshape(3, 3, c * f))
+    _transform_filter_grads(dU.reshape(len(G), len(G), c * f), G, dW.reshape(3, 3, c * f))
     return dW
 
 
 @kernel
-def _widen(W: Real3, G: Real2, U: Real3) -> None:
+def _transform_filters(W: Real3, G: Real2, U: Real3) -> None:
     a, size = len(G), W.shape[2]
-    e = np.empty((3, PIECE), W.dtype)
-    for start in range(0, size, PIECE):
-        stop = min(start + PIECE, size)
+    e = np.empty((3, BLOCK), W.dtype)
+    for start in range(0, size, BLOCK):
+        stop = min(start + BLOCK, size)
         for i in range(a):
             for k in range(3):
                 g0, g1, g2 = G[i, 0], G[i, 1], G[i, 2]
@@ -82,13 +90,13 @@ def _widen(W: Real3, G: Real2, U: Real3) -> None:
 
 
 @kernel
-def _narrow(dU: Real3, G: Real2, dW: Real3) -> None:
+def _transform_filter_grads(dU: Real3, G: Real2, dW: Real3) -> None:
     a, size = len(G), dU.shape[2]
     dW[:] = 0
-    e = np.empty((3, PIECE), dU.dtype)
+    e = np.empty((3, BLOCK), dU.dtype)
     e0, e1, e2 = e[0], e[1], e[2]
-    for start in range(0, size, PIECE):
-        stop = min(start + PIECE, size)
+    for start in range(0, size, BLOCK):
+        stop = min(start + BLOCK, size)
         for i in range(a):
             e[:] = 0
             for j in range(a):
@@ -105,25 +113,25 @@ def _narrow(dU: Real3, G: Real2, dW: Real3) -> None:
 
 
 @kernel
-def _inputs4(x: Real4, first: int, last: int, cols: int, top: int, left: int, planes: Real2) -> None:
+def _transform_inputs4(x: Real4, first: int, last: int, cols: int, top: int, left: int, planes: Real2) -> None:
     n, height, width, c = x.shape
     two, four, five = x.dtype.type(2), x.dtype.type(4), x.dtype.type(5)
-    start = max(0, -left) * c  # of what lies inside, in a row of x
+    start = max(0, -left) * c  # offset of the first uncropped element in a row of x
     size = max(0, min(width * c - start, (4 * cols + 2 - max(0, left)) * c))
-    e = np.zeros((6, (4 * cols + 2) * c), x.dtype)  # 0 outside of the image, throughout
+    e = np.zeros((6, (4 * cols + 2) * c), x.dtype)  # the padding stays 0
     inside = e[:, max(0, left) * c : max(0, left) * c + size]
     e0, e1, e2, e3, e4, e5 = inside[0], inside[1], inside[2], inside[3], inside[4], inside[5]
-    none = np.zeros(size, x.dtype)
+    zeros = np.zeros(size, x.dtype)
     t = 0
     for image in range(n):
         lines = x[image].reshape(height, width * c)[:, start : start + size]
         for h in range(4 * first - top, 4 * last - top, 4):
-            a0 = lines[h] if 0 <= h < height else none
-            a1 = lines[h + 1] if 0 <= h + 1 < height else none
-            a2 = lines[h + 2] if 0 <= h + 2 < height else none
-            a3 = lines[h + 3] if 0 <= h + 3 < height else none
-            a4 = lines[h + 4] if 0 <= h + 4 < height else none
-            a5 = lines[h + 5] if 0 <= h + 5 < height else none
+            a0 = lines[h] if 0 <= h < height else zeros
+            a1 = lines[h + 1] if 0 <= h + 1 < height else zeros
+            a2 = lines[h + 2] if 0 <= h + 2 < height else zeros
+            a3 = lines[h + 3] if 0 <= h + 3 < height else zeros
+            a4 = lines[h + 4] if 0 <= h + 4 < height else zeros
+            a5 = lines[h + 5] if 0 <= h + 5 < height else zeros
             for p in range(size):
                 s, u, q, r = a4[p] - four * a2[p], a3[p] - four * a1[p], a4[p] - a2[p], two * (a3[p] - a1[p])
                 e0[p] = four * a0[p] - five * a2[p] + a4[p]
@@ -144,11 +152,11 @@ def _inputs4(x: Real4, first: int, last: int, cols: int, top: int, left: int, pl
 
 
 @kernel
-def _outputs4(planes: Real2, y: Real4, b: Real1) -> None:
+def _transform_outputs4(planes: Real2, y: Real4, b: Real1) -> None:
     n, height, width, f = y.shape
     two, four = y.dtype.type(2), y.dtype.type(4)
     e = np.empty((4, 6, f), y.dtype)
-    over = np.empty(f, y.dtype)  # where pixels go that overhang
+    discard = np.empty(f, y.dtype)  # receives outputs beyond the image edge
     t = 0
     for image in range(n):
         for h in range(0, height, 4):
@@ -163,9 +171,9 @@ def _outputs4(planes: Real2, y: Real4, b: Real1) -> None:
                 for i in range(min(4, height - h)):
                     z0, z1, z2, z3, z4, z5 = e[i, 0], e[i, 1], e[i, 2], e[i, 3], e[i, 4], e[i, 5]
                     y0 = y[image, h + i, w]
-                    y1 = y[image, h + i, w + 1] if w + 1 < width else over
-                    y2 = y[image, h + i, w + 2] if w + 2 < width else over
-                    y3 = y[image, h + i, w + 3] if w + 3 < width else over
+                    y1 = y[image, h + i, w + 1] if w + 1 < width else discard
+                    y2 = y[image, h + i, w + 2] if w + 2 < width else discard
+                    y3 = y[image, h + i, w + 3] if w + 3 < width else discard
                     for k in range(f):
                         s, d, u, r = z1[k] + z2[k], z1[k] - z2[k], z3[k] + z4[k], two * (z3[k] - z4[k])
                         y0[k], y1[k] = z0[k] + s + u + b[k], d + r + b[k]
@@ -174,21 +182,21 @@ def _outputs4(planes: Real2, y: Real4, b: Real1) -> None:
 
 
 @kernel
-def _slopes4(dy: Real4, planes: Real2) -> None:
+def _transform_grads4(dy: Real4, planes: Real2) -> None:
     n, height, width, f = dy.shape
     two, four = dy.dtype.type(2), dy.dtype.type(4)
     e = np.empty((6, 4, f), dy.dtype)
-    none = np.zeros(f, dy.dtype)
+    zeros = np.zeros(f, dy.dtype)
     t = 0
     for image in range(n):
         for h in range(0, height, 4):
             for w in range(0, width, 4):
                 for j in range(4):
                     inside = w + j < width
-                    a0 = dy[image, h, w + j] if inside else none
-                    a1 = dy[image, h + 1, w + j] if inside and h + 1 < height else none
-                    a2 = dy[image, h + 2, w + j] if inside and h + 2 < height else none
-                    a3 = dy[image, h + 3, w + j] if inside and h + 3 < height else none
+                    a0 = dy[image, h, w + j] if inside else zeros
+                    a1 = dy[image, h + 1, w + j] if inside and h + 1 < height else zeros
+                    a2 = dy[image, h + 2, w + j] if inside and h + 2 < height else zeros
+                    a3 = dy[image, h + 3, w + j] if inside and h + 3 < height else zeros
                     e0, e1, e2, e3, e4, e5 = e[0, j], e[1, j], e[2, j], e[3, j], e[4, j], e[5, j]
                     for k in range(f):
                         s, u, q, r = a0[k] + a2[k], a1[k] + a3[k], a0[k] + four * a2[k], two * (a1[k] + four * a3[k])
@@ -204,22 +212,22 @@ def _slopes4(dy: Real4, planes: Real2) -> None:
 
 
 @kernel
-def _inputs2(x: Real4, first: int, last: int, cols: int, top: int, left: int, planes: Real2) -> None:
+def _transform_inputs2(x: Real4, first: int, last: int, cols: int, top: int, left: int, planes: Real2) -> None:
     n, height, width, c = x.shape
-    start = max(0, -left) * c  # of what lies inside, in a row of x
+    start = max(0, -left) * c  # offset of the first uncropped element in a row of x
     size = max(0, min(width * c - start, (2 * cols + 2 - max(0, left)) * c))
-    e = np.zeros((4, (2 * cols + 2) * c), x.dtype)  # 0 outside of the image, throughout
+    e = np.zeros((4, (2 * cols + 2) * c), x.dtype)  # the padding stays 0
     inside = e[:, max(0, left) * c : max(0, left) * c + size]
     e0, e1, e2, e3 = inside[0], inside[1], inside[2], inside[3]
-    none = np.zeros(size, x.dtype)
+    zeros = np.zeros(size, x.dtype)
     t = 0
     for image in range(n):
         lines = x[image].reshape(height, width * c)[:, start : start + size]
         for h in range(2 * first - top, 2 * last - top, 2):
-            a0 = lines[h] if 0 <= h < height else none
-            a1 = lines[h + 1] if 0 <= h + 1 < height else none
-            a2 = lines[h + 2] if 0 <= h + 2 < height else none
-            a3 = lines[h + 3] if 0 <= h + 3 < height else none
+            a0 = lines[h] if 0 <= h < height else zeros
+            a1 = lines[h + 1] if 0 <= h + 1 < height else zeros
+            a2 = lines[h + 2] if 0 <= h + 2 < height else zeros
+            a3 = lines[h + 3] if 0 <= h + 3 < height else zeros
             for p in range(size):
                 e0[p], e1[p], e2[p], e3[p] = a0[p] - a2[p], a1[p] + a2[p], a2[p] - a1[p], a1[p] - a3[p]
             for w in range(0, 2 * cols, 2):
@@ -238,10 +246,10 @@ def _inputs2(x: Real4, first: int, last: int, cols: int, top: int, left: int, pl
 
 
 @kernel
-def _outputs2(planes: Real2, y: Real4, b: Real1) -> None:
+def _transform_outputs2(planes: Real2, y: Real4, b: Real1) -> None:
     n, height, width, f = y.shape
     e = np.empty((2, 4, f), y.dtype)
-    over = np.empty(f, y.dtype)
+    discard = np.empty(f, y.dtype)
     t = 0
     for image in range(n):
         for h in range(0, height, 2):
@@ -254,25 +262,25 @@ def _outputs2(planes: Real2, y: Real4, b: Real1) -> None:
                 for i in range(min(2, height - h)):
                     z0, z1, z2, z3 = e[i, 0], e[i, 1], e[i, 2], e[i, 3]
                     y0 = y[image, h + i, w]
-                    y1 = y[image, h + i, w + 1] if w + 1 < width else over
+                    y1 = y[image, h + i, w + 1] if w + 1 < width else discard
                     for k in range(f):
                         y0[k], y1[k] = z0[k] + z1[k] + z2[k] + b[k], z1[k] - z2[k] - z3[k] + b[k]
                 t += f
 
 
 @kernel
-def _slopes2(dy: Real4, planes: Real2) -> None:
+def _transform_grads2(dy: Real4, planes: Real2) -> None:
     n, height, width, f = dy.shape
     e = np.empty((4, 2, f), dy.dtype)
-    none = np.zeros(f, dy.dtype)
+    zeros = np.zeros(f, dy.dtype)
     t = 0
     for image in range(n):
         for h in range(0, height, 2):
             for w in range(0, width, 2):
                 for j in range(2):
                     inside = w + j < width
-                    a0 = dy[image, h, w + j] if inside else none
-                    a1 = dy[image, h + 1, w + j] if inside and h + 1 < height else none
+                    a0 = dy[image, h, w + j] if inside else zeros
+                    a1 = dy[image, h + 1, w + j] if inside and h + 1 < height else zeros
                     e0, e1, e2, e3 = e[0, j], e[1, j], e[2, j], e[3, j]
                     for k in range(f):
                         e0[k], e1[k], e2[k], e3[k] = a0[k], a0[k] + a1[k], a0[k] - a1[k], -a1[k]

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from sparkdl._typing import Array
-from sparkdl.compiled import compiling, memory
+from sparkdl.compiled import compiling, flat_view
 from sparkdl.compiled.blas import alike_rows
 from sparkdl.ops.matmul import add_matmul, matmul
 
@@ -40,9 +40,9 @@ PAIRS = list(itertools.product(LAYOUTS, repeat=2))
 @pytest.fixture(params=[True, False], ids=["compiled", "numpy"], autouse=True)
 def kernels(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[bool]:
     """Small products are multiplied by the kernel, too."""
-    monkeypatch.setattr(fast, "WIDE", True)
-    monkeypatch.setattr(fast, "LEAST_WORK", 0)
-    monkeypatch.setattr(fast, "LEAST_TERMS", 1)
+    monkeypatch.setattr(fast, "AVX512", True)
+    monkeypatch.setattr(fast, "MIN_WORK", 0)
+    monkeypatch.setattr(fast, "MIN_TERMS", 1)
     monkeypatch.setattr(fast, "multiplies_alone", lambda: True)
     with compiling(request.param):
         yield request.param
@@ -196,9 +196,9 @@ def test_a_row_has_the_same_bits_among_any_others(kernels: bool) -> None:
 
 def test_memory_of_an_array_reaches_from_its_first_entry_to_its_last() -> None:
     x = np.arange(24.0).reshape(2, 3, 4)
-    np.testing.assert_array_equal(memory(x[:, 1:, 1:3]), np.arange(5.0, 23.0))
-    np.testing.assert_array_equal(memory(x.T), np.arange(24.0))
-    assert np.shares_memory(memory(x[:, 1:]), x)
+    np.testing.assert_array_equal(flat_view(x[:, 1:, 1:3]), np.arange(5.0, 23.0))
+    np.testing.assert_array_equal(flat_view(x.T), np.arange(24.0))
+    assert np.shares_memory(flat_view(x[:, 1:]), x)
     frozen = x.copy()
     frozen.flags.writeable = False
-    assert memory(frozen).flags.writeable  # what kernels are compiled for; they do not write to it
+    assert flat_view(frozen).flags.writeable  # what kernels are compiled for; they do not write to it

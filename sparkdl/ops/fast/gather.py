@@ -1,4 +1,4 @@
-"""Numbers of a row of pixels in another order, as part of kernels: moved in blocks, as large as the channels allow."""
+"""Gather the pixels of an image row inside numba kernels, in blocks of 8, 2 or 1 channels."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.compiled import inline
 
-__all__ = ["blocks", "take"]
+__all__ = ["block_offsets", "take"]
 
 
 U = tuple(np.uint64(k) for k in range(9))
 
 
-def blocks(pixels: Array, channels: int) -> Array:
-    """Which pixels -> what `take` moves: where their numbers start, block by block."""
+def block_offsets(pixels: Array, channels: int) -> Array:
+    """Convert pixel indices to the element offsets of their channel blocks, for use with `take`."""
     block = next(b for b in (8, 2, 1) if channels % b == 0)
     starts: Array = pixels[:, None] * channels + np.arange(0, channels, block)
     return starts.reshape(-1)
@@ -24,7 +24,10 @@ def blocks(pixels: Array, channels: int) -> Array:
 
 @inline
 def take(source: Any, order: Any, target: Any) -> None:
-    """Puts the blocks of source that start there one after the other. Indices without a sign cost no test."""
+    """Gather the blocks of `source` at the offsets `order` into `target`.
+
+    Unsigned indices avoid numba's check for negative indices.
+    """
     block, t = target.size // max(1, order.size), U[0]
     for m in range(order.size):
         s = np.uint64(order[m])

@@ -1,0 +1,193 @@
+"""The on-disk cache of machine code, shared by all processes of a user on one host.
+
+Each file holds one kernel for one argument signature: a SHA-256 checksum followed by numba's pickle of the machine
+code. The folder name identifies the format version and the compilation target, and the file name identifies the source
+code, so outdated files are never read. Files are written atomically and sparkdl never sends them between hosts.
+
+Loading a file executes its content. Files are therefore ignored unless they belong to the current user, root or the
+owner of the installed package, and are not world-writable.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import functools
+import hashlib
+import logging
+import os
+import pickle
+import stat
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from sparkdl.compiled.fingerprint import hash_target
+
+__all__ = ["KernelCache", "find_writable_folder", "lock"]
+
+log = logging.getLogger(__name__)
+
+FORMAT_VERSION = 2
+LOCK_TIMEOUT_S = 60.0  # after this, assume that the lock's holder hangs, and compile without the lock
+PACKAGE_ROOT = Path(__file__).parent / "__pycache__"  # filled by `python -m sparkdl.compiled`
+CHECKSUM_BYTES = 32
+
+
+@functools.cache
+def find_writable_folder(*, prefer_package: bool = False) -> Path | None:
+    """Create and return the first cache folder that is writable and trusted, or None if there is none.
+
+    Args:
+        prefer_package: Try the installed package's folder before the user's cache, so that the machine code becomes
+            part of a container image or a packed environment.
+    """
+    for root in _candidate_roots(prefer_package):
+        folder = root / _folder_name()
+        with suppress(OSError):
+            root.mkdir(mode=0o755, parents=True, exist_ok=True)
+            folder.mkdir(mode=0o755, exist_ok=True)
+            if _is_trusted(folder.lstat()):
+                tempfile.TemporaryFile(dir=folder).close()
+                return folder
+    return None
+
+
+def _candidate_roots(prefer_package: bool) -> Iterator[Path]:
+    if configured := os.environ.get("NUMBA_CACHE_DIR"):
+        yield Path(configured).absolute()
+    else:
+        if prefer_package:
+            yield PACKAGE_ROOT
+        with suppress(RuntimeError):  # a container's user may have no home
+            yield Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "sparkdl").absolute()
+    name = f"sparkdl-{os.getuid()}"
+    with suppress(OSError):
+        yield Path(tempfile.gettempdir(), name)
+    yield from (Path(root, name) for root in os.environ.get("SPARK_LOCAL_DIRS", "").split(",") if root)
+
+
+def _search_path() -> Iterator[Path]:
+    """Yield the folders to load from: the writable folder and the read-only candidates that precede it."""
+    for root in _candidate_roots(prefer_package=True):
+        yield (folder := root / _folder_name())
+        if folder == find_writable_folder():
+            return
+
+
+def _folder_name() -> str:
+    return f"kernels-v{FORMAT_VERSION}-{hash_target()}"
+
+
+def _is_trusted(info: os.stat_result) -> bool:
+    owners = {0, os.getuid()}
+    with suppress(OSError):  # imported from a zip
+        owners.add(Path(__file__).stat().st_uid)
+    return info.st_uid in owners and not info.st_mode & stat.S_IWOTH
+
+
+class KernelCache:
+    """The cache files of one kernel, with the methods that a numba dispatcher calls.
+
+    numba's own cache does not notice changes in inlined functions, and its index files are not safe for concurrent
+    writers.
+    """
+
+    cache_path = None  # read by numba's `Dispatcher.stats`
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def read(self, signature: tuple[Any, ...]) -> bytes | None:
+        """Return the serialized machine code for the argument types, or None if no intact, trusted file exists."""
+        name = self._file_name(signature)
+        for folder in _search_path():
+            with suppress(OSError), os.fdopen(os.open(folder / name, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+                if _is_trusted(os.fstat(file.fileno())):
+                    checksum, payload = file.read(CHECKSUM_BYTES), file.read()
+                    if checksum == _checksum(name, payload):
+                        return payload
+        return None
+
+    def write(self, signature: tuple[Any, ...], payload: bytes) -> None:
+        """Store serialized machine code. A failure is only logged, because the kernel still runs from memory."""
+        name, folder = self._file_name(signature), find_writable_folder()
+        if folder is None:
+            _warn_not_cached("no cache folder is writable")
+            return
+        try:
+            folder.mkdir(mode=0o755, parents=True, exist_ok=True)  # the cache may be deleted at any time
+            with tempfile.TemporaryDirectory(dir=folder) as staging:
+                path = Path(staging, name)
+                path.write_bytes(_checksum(name, payload) + payload)
+                path.chmod(0o644)
+                path.replace(folder / name)
+        except OSError as error:
+            _warn_not_cached(f"{folder}: {error.strerror}")
+
+    def load_overload(self, signature: tuple[Any, ...], target_context: Any) -> Any:
+        """Return numba's cached compilation result for the argument types, or None on a cache miss."""
+        from numba.core.compiler import CompileResult
+
+        if (payload := self.read(signature)) is None:
+            return None
+        target_context.refresh()
+        return CompileResult._rebuild(target_context, *pickle.loads(payload))  # type: ignore[no-untyped-call]
+
+    def save_overload(self, signature: tuple[Any, ...], result: Any) -> None:
+        """Store numba's compilation result for the argument types."""
+        from numba.core.serialize import dumps
+
+        if not result.library.has_dynamic_globals:  # such code contains addresses of this process
+            self.write(signature, dumps(result._reduce()))  # type: ignore[no-untyped-call]
+
+    def _file_name(self, signature: tuple[Any, ...]) -> str:
+        return f"{self.name}-{hashlib.sha256(' '.join(map(str, signature)).encode()).hexdigest()[:12]}.kernel"
+
+
+def _checksum(name: str, payload: bytes) -> bytes:
+    """Hash a cache file's content together with its key, so that a misplaced file is rejected too."""
+    return hashlib.sha256(f"{_folder_name()}/{name}".encode() + payload).digest()
+
+
+@functools.cache
+def _warn_not_cached(cause: str) -> None:
+    log.warning(
+        "Compiled kernels cannot be cached (%s), so every new process compiles them again. Set NUMBA_CACHE_DIR to a "
+        "writable local folder (on Spark: spark.executorEnv.NUMBA_CACHE_DIR).",
+        cause,
+    )
+
+
+@contextmanager
+def lock(name: str, timeout_s: float = LOCK_TIMEOUT_S) -> Iterator[bool]:
+    """Hold a named lock across threads and processes. Yield False if it is still taken after `timeout_s`.
+
+    The lock only avoids duplicate compilation, so it is skipped where the file system cannot provide it.
+    """
+    descriptor = None
+    if (folder := find_writable_folder()) is not None:
+        with suppress(OSError):
+            descriptor = os.open(folder / f"{name}.lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+    if descriptor is None:
+        yield True
+        return
+    try:
+        yield _acquire(descriptor, time.monotonic() + timeout_s)
+    finally:
+        os.close(descriptor)
+
+
+def _acquire(descriptor: int, deadline: float) -> bool:
+    while True:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return True
+        except BlockingIOError:
+            if time.monotonic() >= deadline:
+                return False
+            time.sleep(0.02)
+        except OSError:  # a file system without locks
+            return True

@@ -1,0 +1,152 @@
+"""Dispatch between the NumPy implementation of an operation and its numba kernel.
+
+numba kernels are used whenever numba can be imported, unless SPARKDL_COMPILED=0. The two implementations agree only up
+to rounding, so the choice never depends on the cache: a missing kernel is compiled before its first call, and a first
+run gives the same result as every later run.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import logging
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, ParamSpec, TypeVar, cast
+
+import numpy as np
+from numpy.typing import DTypeLike
+
+from sparkdl.compiled.fingerprint import kernels_digest
+from sparkdl.errors import InvalidValueError
+
+__all__ = ["compiling", "diagnose_numba", "dispatch_to", "enabled", "is_requested", "kernels_in_use"]
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+log = logging.getLogger(__name__)
+_override: bool | None = None  # set by `compiling`
+
+
+def enabled(dtype: DTypeLike = "float32") -> bool:
+    """Check whether this process uses compiled kernels.
+
+    Args:
+        dtype: The dtype of the arrays. Kernels exist for float32 and float64.
+
+    Returns:
+        True if operations on this dtype use numba kernels, False if they use NumPy.
+
+    Raises:
+        ValueError: If the environment variable SPARKDL_COMPILED has an invalid value.
+    """
+    return np.dtype(dtype).char in "fd" and _is_active()
+
+
+def kernels_in_use(dtype: DTypeLike = "float32") -> str:
+    """Identify the kernel implementation, so that a resumed run can detect a change.
+
+    Args:
+        dtype: The dtype of the model's parameters.
+
+    Returns:
+        "NumPy", or "compiled" followed by a hash of the kernels' source code.
+    """
+    return f"compiled {kernels_digest()}" if enabled(dtype) else "NumPy"
+
+
+@contextmanager
+def compiling(on: bool) -> Iterator[None]:
+    """Turn compiled kernels on or off inside a `with` block, for all threads of this process.
+
+    Args:
+        on: True to use numba kernels, False to use NumPy.
+
+    Raises:
+        ModuleNotFoundError: If `on` is True and numba is not installed.
+
+    Example:
+        >>> with compiling(False):
+        ...     enabled()
+        False
+    """
+    global _override
+    if on:
+        importlib.import_module("numba")
+    previous, _override = _override, on
+    try:
+        yield
+    finally:
+        _override = previous
+
+
+def dispatch_to(module: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
+    """Decorate a NumPy function so that its compiled version runs when compiled kernels are enabled.
+
+    Args:
+        module: The module that defines the compiled version, with the same name and arguments. That version returns
+            NotImplemented for inputs that it does not support, and the NumPy function runs instead.
+
+    Returns:
+        The decorator.
+    """
+
+    def decorate(fallback: Callable[P, R]) -> Callable[P, R]:
+        @functools.wraps(fallback)
+        def call(*args: P.args, **kwargs: P.kwargs) -> R:
+            if _is_active():
+                result = _import_function(module, fallback.__name__)(*args, **kwargs)
+                if result is not NotImplemented:
+                    return cast(R, result)
+            return fallback(*args, **kwargs)
+
+        return call
+
+    return decorate
+
+
+def is_requested() -> bool:
+    """Return False if the user turned compiled kernels off, with `compiling` or SPARKDL_COMPILED=0."""
+    if _override is not None:
+        return _override
+    setting = os.environ.get("SPARKDL_COMPILED") or "auto"
+    if setting not in ("auto", "0", "1"):
+        raise InvalidValueError(
+            f"SPARKDL_COMPILED must be auto or 1 (use compiled kernels), or 0 (use NumPy); got {setting!r}."
+        )
+    return setting != "0"
+
+
+@functools.cache
+def diagnose_numba() -> str:
+    """Explain why numba is unusable in this process and how to fix it. Return "" if numba is usable."""
+    try:
+        import numba
+    except Exception as error:  # a mismatched NumPy or LLVM raises more than ImportError
+        if isinstance(error, ModuleNotFoundError) and error.name == "numba":
+            return "numba is not installed. Run `pip install numba` in the Python environment of every host."
+        return f"numba failed to import ({error}). Run `pip install --upgrade numba`."
+    if getattr(numba.config, "DISABLE_JIT", False):
+        return "NUMBA_DISABLE_JIT is set. Remove it from the environment."
+    return ""
+
+
+def _is_active() -> bool:
+    return _is_active_by_default() if _override is None else _override
+
+
+@functools.cache
+def _is_active_by_default() -> bool:
+    if not is_requested():
+        return False
+    if problem := diagnose_numba():
+        log.warning("Using the slower NumPy kernels: %s Set SPARKDL_COMPILED=0 to silence this warning.", problem)
+    return not problem
+
+
+@functools.cache
+def _import_function(module: str, name: str) -> Callable[..., Any]:
+    function: Callable[..., Any] = getattr(importlib.import_module(module), name)
+    return function

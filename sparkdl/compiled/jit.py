@@ -1,0 +1,55 @@
+"""Compile a function with numba on first use, once per host."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import time
+from collections.abc import Callable
+from typing import Any
+
+from sparkdl.compiled.cache import KernelCache, lock
+from sparkdl.errors import TrainingError
+
+__all__ = ["COMPILE_SECONDS", "create_dispatcher"]
+
+log = logging.getLogger(__name__)
+
+# For each kernel and signature loaded by this process, the time it waited for compilation; 0 for a cache hit.
+COMPILE_SECONDS: dict[tuple[str, tuple[Any, ...]], float] = {}
+
+
+def create_dispatcher(function: Callable[..., Any], cache: KernelCache | None, **options: Any) -> Any:
+    """Return `numba.njit(**options)(function)`, backed by the given on-disk cache."""
+    import numba
+
+    dispatcher: Any = numba.njit(**options)(function)
+    if cache is not None:
+        dispatcher._cache = cache
+        dispatcher.compile = functools.partial(_compile_once, dispatcher.compile, cache)
+    return dispatcher
+
+
+def _compile_once(load_or_compile: Callable[[Any], Any], cache: KernelCache, signature: tuple[Any, ...]) -> Any:
+    """Load a kernel. On a cache miss one process compiles it, while the others wait and then load the result."""
+    start, cached = time.perf_counter(), cache.read(signature) is not None
+    try:
+        if cached:
+            entry_point = load_or_compile(signature)
+        else:
+            _log_first_compilation()
+            with lock(cache.name):
+                entry_point = load_or_compile(signature)
+    except Exception as error:
+        # Falling back to NumPy here is unsafe: callers have already chosen algorithms that rely on compiled kernels.
+        raise TrainingError(
+            f"numba could not compile or load the kernel {cache.name} ({type(error).__name__}). Upgrade numba, or set "
+            "SPARKDL_COMPILED=0 to use NumPy kernels (on Spark, also spark.executorEnv.SPARKDL_COMPILED=0)."
+        ) from error
+    COMPILE_SECONDS.setdefault((cache.name, signature), 0.0 if cached else time.perf_counter() - start)
+    return entry_point
+
+
+@functools.cache
+def _log_first_compilation() -> None:
+    log.info("Compiling the kernels that this model needs. Later runs on this host load them from the cache.")

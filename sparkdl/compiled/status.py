@@ -1,0 +1,50 @@
+"""The record of which kernel implementation a process uses, as workers report it to the driver."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from sparkdl.compiled.dispatch import diagnose_numba, enabled, is_requested
+from sparkdl.compiled.fingerprint import cpu_name
+from sparkdl.compiled.jit import COMPILE_SECONDS
+
+__all__ = ["KernelStatus", "kernel_status"]
+
+
+class KernelStatus(NamedTuple):
+    """The kernel implementation of one process. The counters cover the lifetime of the process.
+
+    Attributes:
+        path: "compiled" or "numpy".
+        cpu: The CPU type that kernels are compiled for, such as "znver4". Empty on the NumPy path.
+        problem: Why compiled kernels are unavailable, and the fix. Empty if they are in use or were turned off.
+        loaded: Number of compiled kernels loaded so far. A kernel is loaded on its first call.
+        compile_s: Seconds spent compiling kernels or waiting for another process to compile them.
+    """
+
+    path: str
+    cpu: str = ""
+    problem: str = ""
+    loaded: int = 0
+    compile_s: float = 0.0
+
+    def __str__(self) -> str:
+        return f"compiled ({self.cpu})" if self.path == "compiled" else "NumPy"
+
+
+def kernel_status() -> KernelStatus:
+    """Report whether this process uses compiled kernels or NumPy, and why.
+
+    Returns:
+        The current status. Calling this function does not compile anything.
+
+    Example:
+        >>> from sparkdl.compiled import compiling
+        >>> with compiling(False):
+        ...     kernel_status().path
+        'numpy'
+    """
+    if not enabled():
+        return KernelStatus("numpy", problem=diagnose_numba() if is_requested() else "")
+    seconds = list(COMPILE_SECONDS.values())
+    return KernelStatus("compiled", cpu_name(), loaded=len(seconds), compile_s=sum(seconds, 0.0))

@@ -1,0 +1,119 @@
+"""Tests for compilation on first use, in fresh processes that import sparkdl from a zip and have an empty home."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import zipfile
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import sparkdl
+
+RunProgram = Callable[..., dict[str, Any]]
+
+SUM = """
+import numpy as np
+from sparkdl.ops.norm import channel_sum
+assert channel_sum(np.ones((4, 8), "float32")).tolist() == [4] * 8
+"""
+FIT = """
+import numpy as np, pyarrow as pa, sparkdl
+x = np.random.default_rng(0).standard_normal((200, 4)).astype("float32")
+table = pa.table({"x": x.tolist(), "y": x.argmax(axis=1)})
+spec, training = sparkdl.DataSpec(features=("x",), label="y"), sparkdl.Training(epochs=2, dashboard=False)
+model = sparkdl.fit(table, {"name": "mlp", "hidden": [16]}, spec, training=training, workers=2)
+result = [model.params.tolist(), model.predict(x).tolist()]
+"""
+AHEAD_OF_TIME = """
+from sparkdl.compiled import __main__ as command
+command.list_kernel_modules = lambda: ("sparkdl.ops.fast.dropout",)
+command.main(["--worker"])
+result = command.main(["--quiet"])
+"""
+REPORT = """
+import json, sys, sparkdl.compiled
+assert ".zip" in sparkdl.__file__
+status = sparkdl.compiled.kernel_status()._asdict()
+compiled = sum(sum(k.compiled.stats.cache_misses.values()) for k in sparkdl.compiled.kernels.KERNELS)
+print(json.dumps(status | {"compiled": compiled, "imported": "numba" in sys.modules, "result": vars().get("result")}))
+"""
+
+
+@pytest.fixture(scope="module")
+def package_zip(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    path, package = tmp_path_factory.mktemp("zip") / "sparkdl.zip", Path(sparkdl.__file__).parent
+    with zipfile.ZipFile(path, "w") as archive:
+        for source in package.rglob("*.py"):
+            archive.write(source, source.relative_to(package.parent))
+    return path
+
+
+@pytest.fixture
+def run(package_zip: Path, tmp_path: Path) -> RunProgram:
+    """Return a function that runs a program in a new process and reports its kernel status and log."""
+    base = {k: v for k, v in os.environ.items() if not k.startswith(("SPARKDL_COMPILED", "NUMBA_", "XDG_CACHE"))}
+    base |= {"HOME": str(tmp_path), "PYTHONPATH": str(package_zip)}
+
+    def run_program(program: str, **variables: str) -> dict[str, Any]:
+        command, env = [sys.executable, "-c", program + REPORT], base | variables
+        done = subprocess.run(command, env=env, cwd=tmp_path, capture_output=True, text=True, check=False, timeout=600)
+        assert done.returncode == 0, done.stderr
+        return {**json.loads(done.stdout), "log": done.stderr}
+
+    return run_program
+
+
+def test_concurrent_processes_compile_only_the_needed_kernel_and_only_once(run: RunProgram, tmp_path: Path) -> None:
+    with ThreadPoolExecutor(2) as pool:
+        reports = list(pool.map(run, [SUM] * 2))
+    assert [(r["path"], r["loaded"], r["log"]) for r in reports] == [("compiled", 1, "")] * 2
+    assert sorted(r["compiled"] for r in reports) == [0, 1]
+    assert len(list(tmp_path.rglob("*.kernel"))) == 1
+
+
+@pytest.mark.long
+@pytest.mark.versions
+def test_first_fit_and_predictions_are_bitwise_identical_to_later_ones(run: RunProgram) -> None:
+    cold, warm = run(FIT), run(FIT)
+    assert cold["compiled"] == cold["loaded"] == warm["loaded"] > 0
+    assert (warm["compiled"], warm["compile_s"]) == (0, 0)
+    assert cold["result"] == warm["result"]
+
+
+@pytest.mark.long
+def test_different_cpus_can_share_a_home(run: RunProgram) -> None:
+    reports = [run(SUM), run(SUM, NUMBA_CPU_NAME="generic"), run(SUM)]
+    assert [r["compiled"] for r in reports] == [1, 1, 0]
+    assert reports[1]["cpu"] == "generic"
+
+
+def test_command_compiles_both_dtypes(run: RunProgram) -> None:
+    report = run(AHEAD_OF_TIME)
+    assert (report["compiled"], report["result"]) == (2, 0)
+
+
+@pytest.mark.parametrize(
+    ("setup", "fix"),
+    [
+        ("sys.modules['numba'] = None", "pip install numba"),
+        ("sys.modules['llvmlite'] = None", "pip install --upgrade numba"),
+        ("os.environ['NUMBA_DISABLE_JIT'] = '1'", "NUMBA_DISABLE_JIT is set"),
+    ],
+)
+def test_unusable_numba_warns_once_and_falls_back_to_numpy(run: RunProgram, setup: str, fix: str) -> None:
+    report = run(f"import os, sys; {setup}{SUM}{SUM}")
+    assert report["path"] == "numpy"
+    assert fix in report["problem"]
+    assert report["log"].count(fix) == 1
+
+
+def test_opting_out_neither_warns_nor_imports_numba(run: RunProgram) -> None:
+    report = run(SUM, SPARKDL_COMPILED="0")
+    assert (report["path"], report["problem"], report["log"], report["imported"]) == ("numpy", "", "", False)
