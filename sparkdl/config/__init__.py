@@ -1,9 +1,9 @@
-"""Configurations: strict TOML into frozen dataclasses whose text has become objects."""
+"""Load and validate TOML configurations as frozen dataclasses."""
 
+from sparkdl.codec import Codec, Named, Schema, Where
 from sparkdl.config.changes import changed
 from sparkdl.config.choices import SCHEMA, ModelConfig
-from sparkdl.config.load import from_dict, links_at, load, to_dict
-from sparkdl.config.places import Where
+from sparkdl.config.load import find_relative_paths, from_dict, from_python, links_at, load, to_dict
 from sparkdl.config.retraining import (
     ChecksConfig,
     EvaluationConfig,
@@ -12,7 +12,6 @@ from sparkdl.config.retraining import (
     RegistryConfig,
     WindowConfig,
 )
-from sparkdl.config.schema import Codec, Named, Schema
 from sparkdl.config.sections import (
     CheckpointConfig,
     Config,
@@ -50,7 +49,9 @@ __all__ = [
     "Where",
     "WindowConfig",
     "changed",
+    "find_relative_paths",
     "from_dict",
+    "from_python",
     "links_at",
     "load",
     "to_dict",

@@ -1,4 +1,4 @@
-"""Other values for some keys of a section, whether its object comes from a file or from Python."""
+"""Apply key overrides to a configuration object."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from collections.abc import Mapping
 from dataclasses import is_dataclass, replace
 from typing import Any
 
-from sparkdl.config.choices import FORMS, SCHEMA, WARM_UP, ModelConfig
-from sparkdl.config.places import Where
+from sparkdl._compat import resolve_key
+from sparkdl.codec import NotSerializableError, Where
+from sparkdl.config.choices import SCHEMA, WARM_UP, ModelConfig, find_forms
 from sparkdl.config.sections import TrainingConfig
 from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError
@@ -30,42 +31,55 @@ SECTIONS: Mapping[str, Any] = {
 }
 
 
-def changed(section: str, value: Any, keys: Mapping[str, Any], source: str = "settings") -> Any:
-    """The object of a section with some keys changed, as strictly as a configuration is read.
+def changed(
+    section: str, value: Any, keys: Mapping[str, Any], source: str = "settings", *, python: bool = False
+) -> Any:
+    """Return a copy of a section's object with some keys overridden.
 
-    keys: as they stand in the section's table; dots lead into inner tables, and "" stands for the whole section. A key
-    that names another object, such as "name", brings that one's defaults. source: names the place in errors.
+    Args:
+        section: Section name, such as "optimizer".
+        value: The section's current object.
+        keys: New values by key. Dotted keys reach nested objects, and "" replaces the whole section. Setting "name"
+            selects another class with that class's defaults.
+        source: Prefix for error messages.
+        python: Whether errors use Python's syntax instead of TOML's.
 
-    Errors: ConfigError for unknown keys and wrong values.
+    Returns:
+        The new object, validated like a configuration file.
+
+    Raises:
+        ConfigError: If a key is unknown or a value is invalid.
     """
-    own = (value.function or "").partition(":")[0] if isinstance(value, ModelConfig) else ""
-    kind, where, rest = SECTIONS[section], Where(source, section, allow_code=(own,)), dict(keys)
-    if "" in rest:
-        value = SCHEMA.convert(kind, rest.pop(""), where)
-    if not rest:
+    module = (value.function or "").partition(":")[0] if isinstance(value, ModelConfig) else ""
+    kind, where = SECTIONS[section], Where(source, section, allow_code=(module,), python=python)
+    where.check_depth(keys)
+    overrides = {resolve_key(f"{section}.{key}").partition(".")[2]: item for key, item in keys.items()}
+    if "" in overrides:
+        value = SCHEMA.convert(kind, overrides.pop(""), where)
+    if not overrides:
         return value
     try:
-        table = {} if rest.keys() & {*FORMS} else SCHEMA.dump(value, kind)
-    except StopIteration:  # no configuration knows its class
-        return _replaced(value, rest, where)
-    if rest.keys() & {*WARM_UP}:  # either of them says it all
+        table = {} if find_forms(overrides) else SCHEMA.dump(value, kind)
+    except NotSerializableError:
+        return _replace_fields(value, overrides, where)
+    if overrides.keys() & {*WARM_UP}:  # warmup_steps and warmup_epochs replace each other
         table = {key: old for key, old in table.items() if key not in WARM_UP}
-    for key, new in rest.items():
+    for key, new in overrides.items():
         *outer, last = key.split(".")
         inner = table
         for name in outer:
             inner = inner.setdefault(name, {})
             if not isinstance(inner, dict):
-                raise where.at(key).error(f"leads into {name}, which is no table")
+                raise where.at(key).error(f"cannot be set, because {name} has no nested keys.")
         inner[last] = new
     return SCHEMA.convert(kind, table, where)
 
 
-def _replaced(value: Any, keys: Mapping[str, Any], where: Where) -> Any:
-    """The same for an object of a class that configurations do not know."""
+def _replace_fields(value: Any, keys: Mapping[str, Any], where: Where) -> Any:
+    """Override fields of a custom dataclass that the schema does not know."""
     if not is_dataclass(value) or isinstance(value, type):
-        raise ConfigError(f"{where.source}: {where.key} is a {type(value).__name__}, which has no keys to change.")
+        raise ConfigError(f"{where.source}: cannot override {where.key}: {type(value).__name__} is not a dataclass.")
     try:
         return replace(value, **keys)
     except (TypeError, ValueError) as e:
-        raise where.placed(e, keys) from e
+        raise where.wrap_error(e, keys) from e

@@ -1,4 +1,4 @@
-"""Which names a configuration may use, and the two sections with a form of their own: [model] and [schedule]."""
+"""The configuration schema: the classes that can be selected by name, and parsers for [model] and [schedule]."""
 
 from __future__ import annotations
 
@@ -8,14 +8,15 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, get_type_hints
 
+from sparkdl._text import find_closest
 from sparkdl._typing import Shape
+from sparkdl.codec import Codec, Named, Schema, Where, describe_type, list_keys
 from sparkdl.comm.compress import COMPRESSORS, Compressor
 from sparkdl.comm.gossip import TOPOLOGIES, Topology
-from sparkdl.config.places import Where, closest
-from sparkdl.config.schema import PATH, Codec, Named, Schema, own_keys, rule, slots
 from sparkdl.config.search_space import read_space, write_space
 from sparkdl.data import AUGMENTATIONS, KINDS, Augmentation, Kind
 from sparkdl.errors import ConfigError
+from sparkdl.fields import PATH
 from sparkdl.nn import Layer, Loss, Sequential
 from sparkdl.nn.codec import INITIALIZERS, LAYERS, LOSSES
 from sparkdl.nn.layer import Initializer
@@ -23,25 +24,35 @@ from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import OPTIMIZERS, OUTER, SCHEDULES, Optimizer, OuterOptimizer, Schedule, WarmUp
 from sparkdl.samplers import SAMPLERS, Sampler, Space
 from sparkdl.strategies import STRATEGIES, Strategy
+from sparkdl.train import BestModel, Callback, EarlyStopping, StopAtValue, TimeBudget
 from sparkdl.train.metrics import METRICS, Metric
 
-__all__ = ["FORMS", "SCHEMA", "WARM_UP", "ModelConfig", "defaults", "find_function"]
-
 FORMS = ("name", "function", "layers")
-DEFAULT = "tabular"  # the network that is meant where none is named
-START = {"weights": Annotated[str, PATH], "freeze": tuple[str, ...]}  # keys beside any form
-GIVEN = ("in_shape", "classes")  # what the data tell a builder; everything else stands in [model]
+DEFAULT = "tabular"  # the model used if none is named
+TRANSFER_KEYS = {"weights": Annotated[str, PATH], "freeze": tuple[str, ...]}  # allowed with every form
+INFERRED_ARGUMENTS = ("in_shape", "classes")  # builder arguments that are inferred from the data
 WARM_UP = {"warmup_steps": "steps", "warmup_epochs": "epochs"}
+CALLBACKS = {
+    "early_stopping": EarlyStopping,
+    "best_model": BestModel,
+    "stop_at": StopAtValue,
+    "time_budget": TimeBudget,
+}
 
 
 @dataclass(frozen=True)
 class ModelConfig:
-    """[model]: a network of the zoo (`name`), one that `function = "module:function"` builds, or a list of `layers`.
+    """The [model] section. Exactly one of `name`, `function` and `layers` defines the network.
 
-    Further keys are arguments of the builder, which is called as `builder(in_shape, classes, **args)`; a function that
-    does not name `in_shape` or `classes` is called without it. `weights` is a model directory or safetensors file whose
-    weights training starts from; for a ResNet or VGG of the zoo it may be a state dict of torchvision's. `freeze` names
-    parameters or layers that keep them, as patterns.
+    Args:
+        name: Name of a model in `sparkdl.nn.zoo`.
+        function: A builder function as "module:function". It receives `in_shape` and `classes` if it has parameters
+            with those names.
+        layers: Layers of a sequential network.
+        args: Further keyword arguments for the builder. In TOML they are written directly under [model].
+        weights: Model directory or safetensors file with initial weights. The zoo's ResNet and VGG models also accept a
+            torchvision state dict.
+        freeze: Glob patterns of the parameters or layers that are not trained.
     """
 
     name: str | None = None
@@ -53,15 +64,27 @@ class ModelConfig:
 
     @property
     def arguments(self) -> dict[str, Any]:
-        """Those of the builder, also where they are its defaults; none of a list of layers."""
-        return {} if self.layers else {**defaults(_builder(self, _here(self))), **self.args}
+        """The builder's keyword arguments, including defaults. Empty for a list of layers."""
+        return {} if self.layers else {**defaults(_find_builder(self, _trusted_location(self))), **self.args}
 
     def net(self, in_shape: Shape, classes: int) -> Layer:
-        """The network for samples (*in_shape). Errors: ConfigError where they do not fit, or nothing fit is built."""
+        """Build the network.
+
+        Args:
+            in_shape: Shape of one sample.
+            classes: Number of classes or regression outputs.
+
+        Raises:
+            ConfigError: If the builder rejects its arguments or does not return a Layer.
+        """
         if self.layers:
             return Sequential(self.layers)
-        builder = _builder(self, _here(self))
-        given = {key: value for key, value in zip(GIVEN, (in_shape, classes), strict=True) if _takes(builder, key)}
+        builder = _find_builder(self, _trusted_location(self))
+        given = {
+            key: value
+            for key, value in zip(INFERRED_ARGUMENTS, (in_shape, classes), strict=True)
+            if _accepts(builder, key)
+        }
         try:
             net = builder(**given, **self.args)
         except (TypeError, ValueError) as e:
@@ -72,13 +95,13 @@ class ModelConfig:
 
 
 def defaults(function: Callable[..., Any]) -> dict[str, Any]:
-    """The arguments of a function that have a default."""
+    """Return the default values of a function's parameters, by name."""
     parameters = inspect.signature(function).parameters.values()
     return {p.name: p.default for p in parameters if p.default is not p.empty}
 
 
 def find_function(text: str, where: Where) -> Callable[..., Any]:
-    """The function that "module:function" names, of an allowed module: an import runs code. Errors: ConfigError."""
+    """Import "module:function". Raise ConfigError unless the module is allowed, since importing runs code."""
     module_name, _, name = text.partition(":")
     if not module_name or not name:
         raise where.must_be('"module:function"', text)
@@ -89,122 +112,137 @@ def find_function(text: str, where: Where) -> Callable[..., Any]:
         )
     try:
         module = importlib.import_module(module_name)
-    except Exception as e:  # whatever a user's module raises is the configuration's fault
+    except Exception as e:  # importing user code can raise anything
         raise where.error(
             f"names the module {module_name}, which cannot be imported ({type(e).__name__}: {e}). "
             "Put its folder on PYTHONPATH, or ship it with --py-files."
         ) from e
-    found = getattr(module, name, None)
-    if not callable(found):
-        near = closest(name, (n for n, f in vars(module).items() if callable(f)))
-        hint = f" Did you mean {module_name}:{near}?" if near else ""
-        raise where.error(f"names no function: {module_name} has none of the name {name}.{hint}")
-    return found  # type: ignore[no-any-return]
+    function = getattr(module, name, None)
+    if not callable(function):
+        closest = find_closest(name, (n for n, f in vars(module).items() if callable(f)))
+        hint = f" Did you mean {module_name}:{closest}?" if closest else ""
+        raise where.error(f"was not found: the module {module_name} has no function {name}.{hint}")
+    return function  # type: ignore[no-any-return]
 
 
-def _takes(builder: Callable[..., Any], key: str) -> bool:
+def _accepts(builder: Callable[..., Any], key: str) -> bool:
     parameters = inspect.signature(builder).parameters
     return key in parameters or any(p.kind is p.VAR_KEYWORD for p in parameters.values())
 
 
+def find_forms(table: Mapping[str, Any]) -> list[str]:
+    """Return the keys that define the network. An integer `layers` is a builder argument, as in `lstm_classifier`."""
+    return [key for key in FORMS if key in table and not (key == "layers" and isinstance(table[key], int))]
+
+
 def _read_model(value: Any, where: Where) -> ModelConfig:
     if not isinstance(value, str | Mapping):
-        raise where.must_be("a name or a table", value)
+        raise where.must_be(f"a name or {where.mapping_noun}", value)
     table = {"name": value} if isinstance(value, str) else value
-    if where.key in where.overridden and (new := where.overridden[where.key].keys & {*FORMS}):
-        table = {key: value for key, value in table.items() if key not in FORMS or key in new}
-    if not any(key in table for key in FORMS):
-        table = {"name": DEFAULT, **table}
-    forms = [key for key in FORMS if key in table]
+    forms = find_forms(table)
+    if where.key in where.overridden and (new := where.overridden[where.key].keys & {*forms}):
+        table = {key: value for key, value in table.items() if key not in forms or key in new}
+    table = table if forms else {"name": DEFAULT, **table}
+    forms = find_forms(table)
     if len(forms) != 1:
-        got = " and ".join(forms) or "none"
-        raise ConfigError(f"{where.source}: [model] must have exactly one of {', '.join(FORMS)}; got {got}.")
-    form, rest = forms[0], {key: value for key, value in table.items() if key not in (*FORMS, *START)}
-    kinds = {"name": str, "function": str, "layers": tuple[Layer, ...], **START}
-    own = {key: SCHEMA.convert(kinds[key], table[key], where.at(key)) for key in kinds if key in table}
+        raise where.error(f"must have exactly one of {', '.join(FORMS)}; got {' and '.join(forms)}.")
+    form, rest = forms[0], {key: value for key, value in table.items() if key not in (*forms, *TRANSFER_KEYS)}
+    kinds = {"name": str, "function": str, "layers": tuple[Layer, ...], **TRANSFER_KEYS}
+    fields = {key: SCHEMA.convert(kinds[key], table[key], where.at(key)) for key in table if key not in rest}
     if form == "layers":
-        for name in where.kept({**rest, form: table[form]}, form, ()).keys() - {form}:
-            raise where.unknown(name, ("layers", *START))
-        if not own["layers"]:
+        for name in where.drop_stale_keys({**rest, form: table[form]}, form, ()).keys() - {form}:
+            raise where.unknown(name, ("layers", *TRANSFER_KEYS))
+        if not fields["layers"]:
             raise where.at("layers").must_be("a list of at least one layer", table["layers"])
-        return ModelConfig(**own)
-    if form == "name" and own["name"] not in ZOO:
-        raise where.at("name").not_one_of(ZOO, own["name"])
-    builder = _builder(ModelConfig(**own), where)
-    known = [key for key in rest if _takes(builder, key)]
-    rest = {key: value for key, value in where.kept({**rest, form: table[form]}, form, known).items() if key != form}
-    return ModelConfig(**own, args=_arguments(builder, rest, where))
+        return ModelConfig(**fields)
+    if form == "name" and fields["name"] not in ZOO:
+        raise where.at("name").not_one_of(ZOO, fields["name"])
+    builder = _find_builder(ModelConfig(**fields), where)
+    known = [key for key in rest if _accepts(builder, key)]
+    rest = {
+        key: value
+        for key, value in where.drop_stale_keys({**rest, form: table[form]}, form, known).items()
+        if key != form
+    }
+    return ModelConfig(**fields, args=_convert_arguments(builder, rest, where))
 
 
-def _arguments(builder: Callable[..., Any], table: Mapping[str, Any], where: Where) -> dict[str, Any]:
-    """The table as arguments of the builder, by its signature and annotations."""
-    parameters, hints = inspect.signature(builder).parameters, _hints(builder)
-    named = {n: p for n, p in parameters.items() if n not in GIVEN and p.kind not in (p.VAR_KEYWORD, p.VAR_POSITIONAL)}
+def _convert_arguments(builder: Callable[..., Any], table: Mapping[str, Any], where: Where) -> dict[str, Any]:
+    """Validate and convert the builder's keyword arguments, using its signature and annotations."""
+    parameters, hints = inspect.signature(builder).parameters, _resolve_hints(builder)
+    named = {
+        n: p
+        for n, p in parameters.items()
+        if n not in INFERRED_ARGUMENTS and p.kind not in (p.VAR_KEYWORD, p.VAR_POSITIONAL)
+    }
     for name in table:
-        if not _takes(builder, name) or name in GIVEN:
-            raise where.unknown(name, (*named, *START))
+        if not _accepts(builder, name) or name in INFERRED_ARGUMENTS:
+            raise where.unknown(name, (*named, *TRANSFER_KEYS))
     for name, parameter in named.items():
         if parameter.default is parameter.empty and name not in table:
-            raise where.at(name).required(rule(hints[name]) if name in hints else f"an argument of {where.key}")
+            raise where.at(name).required(
+                describe_type(hints[name]) if name in hints else f"an argument of {where.key}"
+            )
     return {name: SCHEMA.convert(hints.get(name, Any), value, where.at(name)) for name, value in table.items()}
 
 
-def _hints(builder: Callable[..., Any]) -> dict[str, Any]:
+def _resolve_hints(builder: Callable[..., Any]) -> dict[str, Any]:
     try:
         return get_type_hints(builder, include_extras=True)
-    except (NameError, TypeError):  # an annotation that only a type checker sees; a callable that has none
+    except (NameError, TypeError):  # the annotations are missing or cannot be resolved at run time
         return {}
 
 
 def _write_model(model: ModelConfig) -> dict[str, Any]:
-    own = {"name": model.name, "function": model.function, "weights": model.weights, "freeze": list(model.freeze)}
-    table = {key: value for key, value in own.items() if value}
+    fields = {"name": model.name, "function": model.function, "weights": model.weights, "freeze": list(model.freeze)}
+    table = {key: value for key, value in fields.items() if value}
     if model.layers:
         return table | {"layers": SCHEMA.dump(model.layers, tuple[Layer, ...])}
-    hints = _hints(_builder(model, _here(model)))
+    hints = _resolve_hints(_find_builder(model, _trusted_location(model)))
     return table | {key: SCHEMA.dump(value, hints.get(key, Any)) for key, value in model.args.items()}
 
 
-def _builder(model: ModelConfig, where: Where) -> Callable[..., Any]:
+def _find_builder(model: ModelConfig, where: Where) -> Callable[..., Any]:
     return ZOO[model.name] if model.name else find_function(model.function or "", where.at("function"))
 
 
-def _here(model: ModelConfig) -> Where:
-    """The place of a model whose function was allowed when it was read, or given by Python code."""
+def _trusted_location(model: ModelConfig) -> Where:
+    """Return a location that allows importing the model's function, which was approved when it was read."""
     return Where("configuration", "model", allow_code=((model.function or "").partition(":")[0],))
 
 
 def _read_schedule(value: Any, where: Where) -> Schedule:
-    """A schedule by name with its fields, or a warm-up alone, or both."""
+    """Parse a named schedule, a warm-up, or a warm-up followed by a named schedule."""
     if not isinstance(value, Mapping):
-        return _PLAIN.convert(Schedule, value, where)  # type: ignore[no-any-return]
+        return _SCHEDULES.convert(Schedule, value, where)  # type: ignore[no-any-return]
     rest = {key: item for key, item in value.items() if key not in WARM_UP} or {"name": "constant"}
     name = rest.get("name")
     if isinstance(name, str) and name in SCHEDULES:
-        rest = {"name": name, **own_keys(Named(SCHEDULES), name, {k: v for k, v in rest.items() if k != "name"}, where)}
-        known = ("name", *slots(SCHEDULES[name]), *WARM_UP)
+        rest = {"name": name, **Named(SCHEDULES).drop_stale_keys(name, rest, where)}
+        known = ("name", *list_keys(SCHEDULES[name]), *WARM_UP)
         for key in rest:
             if key not in known:
                 raise where.unknown(key, known)
-    schedule: Schedule = _PLAIN.convert(Schedule, rest, where)
-    kinds = {name: slot.kind for name, slot in slots(WarmUp).items()}
-    warm = {n: _PLAIN.convert(kinds[n], value[key], where.at(key)) for key, n in WARM_UP.items() if key in value}
+    schedule: Schedule = _SCHEDULES.convert(Schedule, rest, where)
+    kinds = {name: config_key.kind for name, config_key in list_keys(WarmUp).items()}
+    warm = {n: _SCHEDULES.convert(kinds[n], value[key], where.at(key)) for key, n in WARM_UP.items() if key in value}
     try:
         return WarmUp(**warm, then=schedule) if warm else schedule
     except ValueError as e:
-        raise where.placed(e, WARM_UP) from e
+        raise where.wrap_error(e, WARM_UP) from e
 
 
 def _write_schedule(schedule: Schedule) -> dict[str, Any]:
     if not isinstance(schedule, WarmUp):
-        return _PLAIN.dump(schedule, Schedule)  # type: ignore[no-any-return]
+        return _SCHEDULES.dump(schedule, Schedule)  # type: ignore[no-any-return]
     warm = {key: n for key, name in WARM_UP.items() if (n := getattr(schedule, name))} or {"warmup_steps": 0}
-    return {**_PLAIN.dump(schedule.then, Schedule), **warm}
+    return {**_SCHEDULES.dump(schedule.then, Schedule), **warm}
 
 
-_PLAIN = Schema({Schedule: Named(SCHEDULES)})
+_SCHEDULES = Schema({Schedule: Named(SCHEDULES)})
 SCHEMA = Schema(
     {
+        Callback: Named(CALLBACKS),
         Compressor: Named(COMPRESSORS),
         Augmentation: Named(AUGMENTATIONS),
         Initializer: Named(INITIALIZERS, tag="kind"),

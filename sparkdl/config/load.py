@@ -1,7 +1,8 @@
-"""From a TOML file and `--set` overrides to a Config, and from a Config back to plain data."""
+"""Build a Config from a TOML file, a dict or `--set` overrides, and convert it back to plain data."""
 
 from __future__ import annotations
 
+import copy
 import json
 import os
 import re
@@ -11,50 +12,137 @@ from datetime import date, time
 from pathlib import Path
 from typing import Annotated, Any, get_type_hints
 
-import tomllib
-
+from sparkdl._compat import check_format_version, resolve_key, upgrade_keys
+from sparkdl.codec import Overridden, Where, format_value, list_keys, split_annotated, split_union
 from sparkdl.config.choices import SCHEMA
-from sparkdl.config.places import Overridden, Where, show
-from sparkdl.config.schema import PATH, arms, slots, split
 from sparkdl.config.sections import Config, LinksConfig
+from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError
+from sparkdl.fields import PATH
+from sparkdl.limits import MAX_CONFIG_BYTES, MAX_CONFIG_DEPTH
+from sparkdl.train import Training
+from sparkdl.versions import tomllib
 
-__all__ = ["from_dict", "links_at", "load", "to_dict"]
+LINKS_FORMAT_VERSION = 1
+# Strings and comments are matched whole, so that the punctuation inside them is skipped.
+TOML_TOKEN = re.compile(
+    r'"""(?:\\.|[^\\])*?"{3,5}|"(?:\\.|[^"\\\n])*"?|' r"'''.*?'{3,5}|'[^'\n]*'?|#[^\n]*|[\[\]{}.,=\n]", re.DOTALL
+)
 
 
-NAMED = ("model", "loss", "optimizer", "schedule", "strategy")  # sections that a name alone may stand for
+NAMED = ("model", "loss", "optimizer", "schedule", "strategy")  # sections that can be given as a bare name
 QUOTED = re.compile(r"""["'\[\]{}]""")
 
 
-def load(path: str | Path, overrides: Sequence[str] = (), allow_code: Collection[str] = ()) -> Config:
-    """The configuration in a TOML file, changed by overrides `section.key=value`.
+def load(
+    path: str | Path | None,
+    overrides: Sequence[str] = (),
+    allow_code: Collection[str] = (),
+    *,
+    defaults: Mapping[str, Any] | None = None,
+) -> Config:
+    """Load and validate a TOML configuration.
 
-    A value is read as TOML, and as a string where it is none: `optimizer.lr=0.1`, `optimizer=adam`,
-    `data.features=["x", "y"]`, also without the quotes, which a shell takes away. Relative paths start from the folder
-    of the file; in an override, which a shell completes, from the current folder. An override that names another
-    choice, as `strategy.name=allreduce`, drops the keys that the file gives to the old one.
+    Args:
+        path: The TOML file. Relative paths in it are resolved against its directory. None starts from `defaults`.
+        overrides: Assignments such as "optimizer.lr=0.1", "optimizer=adam" or "data.features=[x, y]". A value is parsed
+            as TOML, or else taken as a string. Relative paths are resolved against the current directory. Selecting
+            another class drops the file's keys that only the old class accepts.
+        allow_code: Modules that `model.function` may import. A configuration runs no other code.
+        defaults: The sections to start from if `path` is None.
 
-    A configuration runs no code but that of the modules in `allow_code`, whose functions it may name. Errors:
-    ConfigError naming file and key.
+    Returns:
+        The configuration.
+
+    Raises:
+        ConfigError: If the file is unreadable or invalid. The message names the file and the key.
     """
-    table, overridden = _read(path), dict[str, Overridden]()
+    table = upgrade_keys(copy.deepcopy(defaults or {}) if path is None else _parse_file(path))
+    overridden: dict[str, Overridden] = {}
     for text in overrides:
-        _override(table, text, overridden)
-    where = Where(str(path), "", os.path.dirname(os.path.abspath(path)), allow_code, overridden)
-    return _built(table, where)
+        _apply_override(table, text, overridden, os.getcwd())
+    folder = os.getcwd() if path is None else os.path.dirname(os.path.abspath(path))
+    return _build_config(table, Where(str(path or "command line"), "", folder, allow_code, overridden))
+
+
+def find_relative_paths(path: str | Path | None, overrides: Sequence[str] = ()) -> dict[str, str]:
+    """Find the keys that hold relative paths, without validating the rest of the configuration.
+
+    Args:
+        path: The TOML file, or None to look at the overrides only.
+        overrides: Assignments of the form "section.key=value".
+
+    Returns:
+        The relative paths by dotted key.
+
+    Raises:
+        ConfigError: If the file is unreadable or an override is malformed.
+    """
+    table = upgrade_keys({} if path is None else _parse_file(path))
+    for text in overrides:
+        _apply_override(table, text, {}, "")
+    relative = {}
+    for key, kind in _list_path_keys().items():
+        section, _, name = key.partition(".")
+        value = table[section].get(name) if isinstance(table.get(section), dict) else None
+        if isinstance(value, str) and SCHEMA.convert(kind, value, Where(str(path), key, os.sep)) != value:
+            relative[key] = value
+    return relative
 
 
 def from_dict(
     table: Mapping[str, Any], source: str = "configuration", folder: str = "", allow_code: Collection[str] = ()
 ) -> Config:
-    """The configuration in a table of tables; `source` names it in errors, `folder` starts relative paths.
+    """Build a configuration from a dict with the structure of the TOML file.
 
-    allow_code: as in `load`.
+    Args:
+        table: The sections by name.
+        source: Prefix for error messages.
+        folder: Base directory for relative paths.
+        allow_code: Modules that `model.function` may import.
+
+    Returns:
+        The configuration.
+
+    Raises:
+        ConfigError: If a key is unknown or missing, or a value is invalid.
+
+    Example:
+        >>> data = {"train": "t.csv", "features": ["age"], "label": "income"}
+        >>> from_dict({"data": data, "optimizer": {"name": "sgd", "lr": 0.5}}).optimizer.lr
+        0.5
     """
-    return _built(table, Where(source, "", folder, allow_code))
+    return _build_config(upgrade_keys(table), Where(source, "", folder, allow_code))
 
 
-def _built(table: Mapping[str, Any], where: Where) -> Config:
+def from_python(kind: Any, value: Any, name: str) -> Any:
+    """Convert a Python argument, given as an object, a dict or a name, to a configuration object.
+
+    Args:
+        kind: The expected type, such as `Training`, `DataSpec` or `Optimizer`.
+        value: An instance of `kind`, a dict of its fields, or a name such as "adam". None is passed through.
+        name: The argument's name, for error messages.
+
+    Returns:
+        An instance of `kind`, or None.
+
+    Raises:
+        ConfigError: If a key is unknown or missing, or a value is invalid.
+
+    Example:
+        >>> from sparkdl import Training
+        >>> from_python(Training, {"epochs": 3}, "training").epochs
+        3
+    """
+    if kind is Training and isinstance(value, Mapping) and "clip" not in value:  # accept the [training] spelling too
+        value = dict(value)
+        value["clip"] = {key: value.pop(f"clip_{key}") for key in ("norm", "value") if f"clip_{key}" in value}
+    return None if value is None else SCHEMA.from_python(kind, value, name)
+
+
+def _build_config(table: Mapping[str, Any], where: Where) -> Config:
+    where.check_depth(table)
+    redact(table)  # registers the credentials, so that later error messages mask them too
     config = SCHEMA.build(Config, table, where)
     keys = (
         f"{section}.{key}" for section, keys in table.items() for key in (keys if isinstance(keys, Mapping) else ())
@@ -64,71 +152,105 @@ def _built(table: Mapping[str, Any], where: Where) -> Config:
 
 
 def to_dict(config: Config) -> dict[str, Any]:
-    """Tables of plain values, defaults included, that `from_dict` makes an equal configuration of."""
+    """Convert a configuration, including defaults, to the plain data that `from_dict` accepts.
+
+    The result contains any credentials. Pass it through `sparkdl.credentials.redact` before storing or printing it.
+    """
     return SCHEMA.dump(config)  # type: ignore[no-any-return]
 
 
 def links_at(path: str | Path) -> LinksConfig:
-    """The links in a TOML or JSON file. Errors: ConfigError naming file and key."""
-    table = _read(path, "JSON" if str(path).endswith(".json") else "TOML")
+    """Read measured network link parameters from a TOML or JSON file. Raise ConfigError if it is invalid."""
+    table = _parse_file(path, "JSON" if str(path).endswith(".json") else "TOML")
+    check_format_version(table, LINKS_FORMAT_VERSION, str(path), error=ConfigError)
+    table.pop("format_version", None)
     return SCHEMA.build(LinksConfig, table, Where(str(path)))
 
 
-def _read(path: str | Path, form: str = "TOML") -> dict[str, Any]:
+def _parse_file(path: str | Path, form: str = "TOML") -> dict[str, Any]:
+    where = Where(str(path))
     try:
-        text = Path(path).read_text(encoding="utf-8-sig")  # some editors begin with a byte order mark
+        with open(path, "rb") as file:
+            content = file.read(MAX_CONFIG_BYTES + 1)
+        if len(content) > MAX_CONFIG_BYTES:
+            raise ConfigError(
+                f"{path}: a configuration may have at most {MAX_CONFIG_BYTES:,} bytes. Is this a data file?"
+            )
+        text = content.decode("utf-8-sig")  # some editors write a byte order mark
+        _check_nesting(text, where)
         table = json.loads(text) if form == "JSON" else tomllib.loads(text)
+    except ConfigError:
+        raise
     except OSError as e:
         raise ConfigError(f"{path}: cannot be read: {e.strerror}.") from e
     except ValueError as e:  # syntax, or bytes that are not UTF-8
         raise ConfigError(f"{path}: is not {form}: {e}.") from e
     if not isinstance(table, dict):
-        raise ConfigError(f"{path}: must be an object of keys; got {show(table)}.")
+        raise ConfigError(f"{path}: must contain a JSON object; got {format_value(table)}.")
     return table
 
 
-def _override(table: dict[str, Any], text: str, overridden: dict[str, Overridden]) -> None:
-    """Set one key, in place, and note what the file has beside it."""
+def _check_nesting(text: str, where: Where) -> None:
+    """Reject deep nesting before parsing: tomllib recurses on brackets and takes quadratic time on dotted keys."""
+    depth = dots = start = 0
+    section = ""
+    for match in TOML_TOKEN.finditer(text):
+        token = match[0]
+        depth += (token in ("[", "{")) - (token in ("]", "}"))
+        dots = 0 if token in (",", "=", "\n") else dots + (token == ".")
+        if max(depth, dots) > MAX_CONFIG_DEPTH:
+            key = text[start : match.end()].partition("=")[0].strip()
+            raise (where.at(key[1:]) if key.startswith("[") else where.at(section).at(key)).too_deep()
+        if token == "\n" and depth == 0:
+            if (line := text[start : match.start()].strip()).startswith("["):
+                section = line.partition("]")[0].strip("[ ")
+            start = match.end()
+
+
+def _apply_override(table: dict[str, Any], text: str, overridden: dict[str, Overridden], folder: str) -> None:
+    """Apply one `section.key=value` override in place and record it. Paths are resolved against `folder`, if set."""
+    _check_nesting(text, Where("--set"))
     path, equals, value = text.partition("=")
-    *sections, key = (part.strip() for part in path.split("."))
+    *sections, key = resolve_key(".".join(part.strip() for part in path.split("."))).split(".")
     if not sections and key in NAMED:
         sections, key = [key], "name"
     if not equals or not sections or not all((*sections, key)):
-        raise ConfigError(f"--set needs section.key=value; got {show(text)}.")
+        shown = f"{path}=..." if equals else re.sub(r"[\s:].*", " ...", text)  # the value may be a credential
+        raise ConfigError(f"--set needs section.key=value; got {format_value(shown)}.")
     for i, name in enumerate(sections):
         if (key == "name" or i == 0) and i + 1 == len(sections) and isinstance(table.get(name), str):
-            table[name] = {"name": table[name]}  # a choice by its name alone
+            table[name] = {"name": table[name]}  # expand the shorthand `optimizer = "adam"`
         table = table.setdefault(name, {})
         if not isinstance(table, dict):
-            raise ConfigError(f"--set {text}: {'.'.join(sections[: i + 1])} is {show(table)}, not a table of keys.")
-    noted = overridden.setdefault(".".join(sections), Overridden(dict(table), set()))
-    noted.keys.add(key)
-    name, parsed = ".".join((*sections, key)), _value(value.strip())
-    kind = _path_kinds().get(name)
-    table[key] = SCHEMA.convert(kind, parsed, Where("--set", name, os.getcwd())) if kind else parsed
+            raise Where(f"--set {path}", ".".join(sections[: i + 1])).must_be("a table to have nested keys", table)
+    record = overridden.setdefault(".".join(sections), Overridden(dict(table), set()))
+    record.keys.add(key)
+    name, parsed = ".".join((*sections, key)), _parse_value(value.strip())
+    kind = _list_path_keys().get(name)
+    table[key] = SCHEMA.convert(kind, parsed, Where("--set", name, folder)) if kind and folder else parsed
 
 
-def _value(text: str) -> Any:
+def _parse_value(text: str) -> Any:
     try:
         parsed = tomllib.loads(f"value = {text}")
-    except tomllib.TOMLDecodeError:
-        if text[:1] == "[" and text[-1:] == "]" and not QUOTED.search(text[1:-1]):  # a shell has taken the quotes
-            return [_value(item.strip()) for item in text[1:-1].split(",")]
+    except ValueError:  # invalid TOML, or an integer with too many digits
+        if text[:1] == "[" and text[-1:] == "]" and not QUOTED.search(text[1:-1]):  # the shell removed the quotes
+            return [_parse_value(item.strip()) for item in text[1:-1].split(",")]
         return text
-    if len(parsed) > 1 or isinstance(parsed["value"], date | time):  # no key holds a date but as text
+    if len(parsed) > 1 or isinstance(parsed["value"], date | time):  # dates are configured as strings
         return text
     return parsed["value"]
 
 
-def _path_kinds() -> dict[str, Any]:
-    """The keys that hold paths, as an override names them, and what they may hold."""
+def _list_path_keys() -> dict[str, Any]:
+    """Return the annotations of all keys that hold paths, by dotted key."""
     hints = get_type_hints(Config)
     kinds = {
-        f"{section.name}.{name}": slot.kind
+        f"{section.name}.{name}": config_key.kind
         for section in fields(Config)
-        for table in arms(hints[section.name])
+        for table in split_union(hints[section.name])
         if is_dataclass(table)
-        for name, slot in slots(table).items()  # type: ignore[arg-type]
-        if any(PATH in split(arm)[1] for arm in arms(slot.kind))
+        for name, config_key in list_keys(table).items()  # type: ignore[arg-type]
+        if any(PATH in split_annotated(member)[1] for member in split_union(config_key.kind))
     }
     return kinds | {"model.weights": Annotated[str, PATH]}

@@ -1,4 +1,4 @@
-"""The sections of a configuration. What optimizers, losses and the like take is said by their own classes."""
+"""Dataclasses for the sections of a configuration. Optimizers, losses and strategies define their own keys."""
 
 from __future__ import annotations
 
@@ -6,20 +6,20 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Literal
 
+from sparkdl.codec import Inline, format_value
 from sparkdl.comm.cost import LinkCost
 from sparkdl.config.choices import DEFAULT, SCHEMA, ModelConfig
-from sparkdl.config.places import show
 from sparkdl.config.retraining import ChecksConfig, EvaluationConfig, LakeConfig, RegistryConfig, WindowConfig
-from sparkdl.config.schema import PATH, Inline
 from sparkdl.data import DataSpec
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import COUNT, NON_NEGATIVE, POSITIVE, Interval
+from sparkdl.fields import COUNT, NON_NEGATIVE, PATH, POSITIVE, Interval
+from sparkdl.limits import MAX_WORKERS, check_limit
 from sparkdl.nn import Loss
 from sparkdl.nn.losses.basic import SoftmaxCrossEntropy
 from sparkdl.optim import Adam, ConstantRate, Optimizer, Schedule
 from sparkdl.samplers import Sampler, Space, SuccessiveHalving
 from sparkdl.simulate import Compute
-from sparkdl.strategies import Auto, Strategy, check_virtual_workers
+from sparkdl.strategies import Auto, Strategy, check_compatibility
 from sparkdl.train.callbacks.base import BestModel, Callback, EarlyStopping, StopAtValue, TimeBudget
 from sparkdl.train.callbacks.monitor import MonitorMode, direction
 from sparkdl.train.config import Training
@@ -46,12 +46,17 @@ CHANGEABLE = {"optimizer": Optimizer, "schedule": Schedule}
 
 @dataclass(frozen=True)
 class DataConfig:
-    """[data]: which rows, and the keys of `DataSpec` that say what their columns mean.
+    """The [data] section: where the data is and how to interpret its columns.
 
-    `train`, `valid` and `test` are what `spark.read.format(format).options(**options)` loads; without `format` the
-    file's extension says it. Validation rows come from `valid`, or from `train` by `valid_fraction` or `valid_column`.
-    `classes` lists the labels in the order of their indices where the data may lack some. `synthetic` puts so many
-    random rows with the same columns in the place of all others, for trials of speed.
+    Args:
+        spec: Column roles and preprocessing. In TOML, the fields of `DataSpec` are written directly under [data].
+        train: Path of the training data.
+        valid: Path of the validation data. Alternatively, split `train` with `valid_fraction` or `valid_column`.
+        test: Path of the test data, which is evaluated after training.
+        format: A format that `spark.read` supports. Inferred from the file extension by default.
+        options: Options for the reader, such as the CSV delimiter.
+        classes: All labels in index order. Set this if the training data may lack some classes.
+        synthetic: Number of random rows to train on instead of reading data, for benchmarks.
     """
 
     spec: Annotated[DataSpec, Inline(without=("target", "dtype", "entries", "unlabelled"))]
@@ -65,22 +70,32 @@ class DataConfig:
 
     def __post_init__(self) -> None:
         if self.spec.label is None:
-            raise InvalidValueError("label is required: a string, the column that training learns to predict.")
-        by_rule = [name for name in ("valid_fraction", "valid_column") if getattr(self.spec, name)]
-        if self.valid is not None and by_rule:
-            raise InvalidValueError(f"valid and data.{by_rule[0]} exclude each other. Keep one.")
+            raise InvalidValueError("label is required: a string naming the column to predict.")
+        split_keys = [name for name in ("valid_fraction", "valid_column") if getattr(self.spec, name)]
+        if self.valid is not None and split_keys:
+            raise InvalidValueError(f"valid and data.{split_keys[0]} cannot be combined. Remove one of them.")
         if self.classes is not None and len({*self.classes}) < max(2, len(self.classes)):
-            raise InvalidValueError(f"classes must be a list of at least 2 different labels; got {show(self.classes)}.")
+            raise InvalidValueError(
+                f"classes must be a list of at least 2 different labels; got {format_value(self.classes)}."
+            )
 
 
 @dataclass(frozen=True)
 class TrainingConfig:
-    """[training]: the keys of `Training` and of its `Clip` (`clip_norm`, `clip_value`), and what drives a run.
+    """The [training] section: hyperparameters, metrics, stopping rules and workers.
 
-    `metrics` are those of the loss where none are named. `scale_lr` multiplies the learning rate by the number of
-    workers, or of virtual ones. `master` "threads" trains in this process, without Spark, and "processes" on processes
-    of this machine, which only modes whose workers train among themselves use; `workers` 0 takes as many as there are
-    slots.
+    Args:
+        settings: Training hyperparameters. In TOML, the fields of `Training` are written directly under [training],
+            with gradient clipping as `clip_norm` and `clip_value`.
+        metrics: Metrics to compute. The default depends on the loss.
+        early_stopping: Stops training when a metric no longer improves.
+        best_model: Restores the weights of the best epoch after training.
+        stop_at: Stops training when a metric reaches a target value.
+        time_budget_s: Maximum training time in seconds.
+        scale_lr: Whether to multiply the learning rate by the number of workers, or of virtual workers if set.
+        master: Where to train: "" for Spark, "threads" for this process, or "processes" for local processes. Only
+            strategies whose workers communicate directly use separate processes.
+        workers: Number of workers. 0 uses one per available task slot.
     """
 
     settings: Annotated[Training, Inline()] = field(default_factory=Training)
@@ -93,19 +108,29 @@ class TrainingConfig:
     master: Literal["", "threads", "processes"] = ""
     workers: Natural = 0
 
+    def __post_init__(self) -> None:
+        check_limit("training.workers", self.workers, MAX_WORKERS)
+
     @property
     def callbacks(self) -> list[Callback]:
-        """Those that may end a fit, and choose its weights."""
-        found: list[Callback] = [c for c in (self.early_stopping, self.best_model, self.stop_at) if c]
-        return found if self.time_budget_s is None else [*found, TimeBudget(self.time_budget_s)]
+        """The configured callbacks that stop training or restore the best weights."""
+        callbacks: list[Callback] = [c for c in (self.early_stopping, self.best_model, self.stop_at) if c]
+        return callbacks if self.time_budget_s is None else [*callbacks, TimeBudget(self.time_budget_s)]
 
 
 @dataclass(frozen=True)
 class CheckpointConfig:
-    """[checkpoint]: none are written without a `folder`. `every_steps` and `every_epochs` are off at 0.
+    """The [checkpoint] section: when to save checkpoints and how to resume.
 
-    The last `keep_last` stay, and the best by the figure `keep_best` (`val_loss`; `mode` says whether "min" or "max" is
-    better). `resume` goes on from the newest one in `folder` ("auto"), never, or from that of another folder.
+    Args:
+        folder: Checkpoint directory. None disables checkpoints.
+        every_steps: Interval between checkpoints in optimizer steps. 0 disables this trigger.
+        every_epochs: Interval between checkpoints in epochs. 0 disables this trigger.
+        keep_last: Number of most recent checkpoints to keep.
+        keep_best: A metric, such as "val_loss", whose best checkpoint is also kept.
+        mode: Whether "min" or "max" of `keep_best` is better. "auto" infers it from the metric's name.
+        resume: "auto" resumes from the newest checkpoint in `folder`, "never" starts from scratch, and a path resumes
+            from that directory.
     """
 
     folder: Path | None = None
@@ -123,7 +148,14 @@ class CheckpointConfig:
 
 @dataclass(frozen=True)
 class OutputConfig:
-    """[output]: the model's folder, and files of figures; `metrics` is `metrics.json` beside the model by default."""
+    """The [output] section: where to save the model and its metrics.
+
+    Args:
+        model: Directory for the trained model.
+        overwrite: Whether to replace an existing model.
+        history: A .csv, .jsonl or .json file for the training history, updated after each epoch.
+        metrics: File for the final metrics. Defaults to metrics.json in the model directory.
+    """
 
     model: Path | None = None
     overwrite: bool = False
@@ -133,10 +165,13 @@ class OutputConfig:
 
 @dataclass(frozen=True)
 class TrackingConfig:
-    """[tracking]: where figures and models go besides [output].
+    """The [tracking] section: logging to MLflow and TensorBoard.
 
-    `mlflow` is the address of a tracking server or a database. Each run is one of `experiment` there, and its model
-    becomes a version of the registered model `register`. `tensorboard` is a folder, in which each run gets its own.
+    Args:
+        mlflow: URI of an MLflow tracking server or database.
+        experiment: Name of the MLflow experiment.
+        register: Name of the MLflow registered model to which the trained model is added as a version.
+        tensorboard: TensorBoard log directory. Each run gets a subdirectory.
     """
 
     mlflow: str | None = None
@@ -147,9 +182,12 @@ class TrackingConfig:
 
 @dataclass(frozen=True)
 class LinkConfig:
-    """A link: a message takes `alpha_us` microseconds and its bytes at `gbit_s` 10^9 bits a second.
+    """Latency and bandwidth of a simulated network link.
 
-    `gamma` is the seconds that adding up a byte takes.
+    Args:
+        alpha_us: Latency per message in microseconds.
+        gbit_s: Bandwidth in gigabits per second.
+        gamma: Time to sum received data, in seconds per byte.
     """
 
     alpha_us: float = field(default=50.0, metadata=POSITIVE)
@@ -158,13 +196,18 @@ class LinkConfig:
 
     @property
     def link(self) -> LinkCost:
-        """As the cost model has it."""
+        """The link in the cost model's units: seconds per message and seconds per byte."""
         return LinkCost(self.alpha_us * 1e-6, 8e-9 / self.gbit_s, self.gamma)
 
 
 @dataclass(frozen=True)
 class LinksConfig:
-    """A file of links: between hosts, and within one where that differs."""
+    """Measured network links, as stored in `simulate.link_file`.
+
+    Args:
+        between: The link between hosts.
+        within: The link between workers on one host, if it differs.
+    """
 
     between: LinkConfig
     within: LinkConfig | None = None
@@ -172,12 +215,17 @@ class LinksConfig:
 
 @dataclass(frozen=True)
 class SimulateConfig:
-    """[simulate]: the cluster that `python -m sparkdl simulate` supposes.
+    """The [simulate] section: the cluster that `sparkdl simulate` assumes.
 
-    A worker's local step is one of `rows` rows, or of its share of `training.batch_size` (0), and takes `compute_s`, or
-    what it takes on this machine (0); the other keys of `simulate.Compute` spread that. `per_host` workers share a host
-    and its link, whose parameters stand here or in `link_file`. `steps` are played with the random numbers of `seed`,
-    more of them where few workers draw random times.
+    Args:
+        compute_s: Duration of one worker's step in seconds. 0 measures it on this machine.
+        rows: Rows per worker and step. 0 divides `training.batch_size` among the workers.
+        compute: Random variation of the step time, including stragglers. Its fields are keys of [simulate].
+        per_host: Number of workers that share a host and its network link.
+        link: The link between hosts. Its fields are keys of [simulate].
+        link_file: A file of measured links, which replaces `link`.
+        steps: Number of steps to simulate. Increased automatically if few workers have random step times.
+        seed: Random seed.
     """
 
     compute_s: float = field(default=0.0, metadata=NON_NEGATIVE)
@@ -192,12 +240,18 @@ class SimulateConfig:
 
 @dataclass(frozen=True)
 class TuneConfig:
-    """[tune]: the search that `jobs/tune.py` makes over the settings in `space`.
+    """The [tune] section: the hyperparameter search that `sparkdl tune` runs.
 
-    Trials are compared by `monitor`, a figure of the validation rows, of which `mode` says whether "min" or "max" is
-    better. `slots` of them run at a time (0: as many as fit), each on `workers` workers, and one that takes longer than
-    `timeout_s` has failed. The model is the best one, or averages the predictions of the `ensemble` best ones. A search
-    that was stopped goes on from its `folder`.
+    Args:
+        space: The configuration keys to search, with their candidate values.
+        sampler: The search algorithm.
+        monitor: The metric that ranks trials. Defaults to the validation loss.
+        mode: Whether "min" or "max" of `monitor` is better. "auto" infers it from the metric's name.
+        slots: Number of concurrent trials. 0 runs as many as the cluster allows.
+        workers: Number of workers per trial.
+        timeout_s: Time in seconds after which a trial counts as failed.
+        ensemble: Number of best trials whose predictions the final model averages.
+        folder: Directory for the search journal, from which an interrupted search resumes.
     """
 
     space: Space = field(default_factory=Space)
@@ -211,16 +265,21 @@ class TuneConfig:
     folder: Path | None = None
 
     def __post_init__(self) -> None:
+        check_limit("tune.slots", self.slots, MAX_WORKERS)
+        check_limit("tune.workers", self.workers, MAX_WORKERS)
         if self.monitor is not None:
             direction(self.monitor, self.mode)
 
 
 @dataclass(frozen=True)
 class Config:
-    """A whole configuration, its text already turned into objects. given: the keys that the text holds.
+    """A complete, validated configuration, with one field per TOML section.
 
-    Without a [model] the network is `tabular`, which is for tables. Rows to train on are those of `data.train`, or with
-    nightly retraining those of [lake].
+    Create it with `load` or `from_dict`. The model defaults to `tabular`. Training data comes from `data.train`, or
+    from `lake` for retraining.
+
+    Attributes:
+        given: The sections and dotted keys that the user set explicitly.
     """
 
     data: DataConfig
@@ -240,18 +299,17 @@ class Config:
     checks: ChecksConfig = field(default_factory=ChecksConfig)
     evaluation: EvaluationConfig = field(default_factory=EvaluationConfig)
     registry: RegistryConfig | None = None
-    given: ClassVar[frozenset[str]] = frozenset()  # an instance that was read has its own
+    given: ClassVar[frozenset[str]] = frozenset()  # set per instance by load() and from_dict()
 
     def __post_init__(self) -> None:
         if self.data.train is None and self.data.synthetic is None and self.lake is None:
-            raise InvalidValueError("data.train is required: a path. Or give a number of synthetic rows, or a [lake].")
-        check_virtual_workers(self.strategy, self.training.settings)
+            raise InvalidValueError("data.train is required: a path. Alternatively, set data.synthetic or add [lake].")
+        check_compatibility(self.strategy, self.training.settings, optimizer=self.optimizer)
 
     def chosen(self, section: str) -> Any:
-        """The object of a section, or None where nobody has said anything about it.
+        """Return a section's object if the user configured it, or None if a model preset may choose it.
 
-        For an optimizer or a schedule whose name is not given, a table of the keys that are: they change the one that
-        comes with the network.
+        For an optimizer or schedule without a `name`, return a dict of the given keys, which override the preset's.
         """
         value, default = getattr(self, section), getattr(Config(self.data, lake=self.lake), section)
         keys = [key.partition(".")[2] for key in self.given if key.startswith(f"{section}.")]

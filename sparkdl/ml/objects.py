@@ -1,130 +1,105 @@
-"""Values of params that are objects of this package: given as such or as a configuration has them, and saved so."""
+"""Convert estimator params between sparkdl objects and the plain data that Spark ML persists."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
-from dataclasses import fields
-from typing import Any, NamedTuple
+from typing import Any
 
 from sparkdl.api.training.settings import named
-from sparkdl.config import SCHEMA, ModelConfig, Named, Schema, TrainingConfig, Where
-from sparkdl.config.schema import slots
+from sparkdl.codec import NotSerializableError, Where, list_keys
+from sparkdl.config import SCHEMA, ModelConfig, TrainingConfig
+from sparkdl.config.changes import SECTIONS
 from sparkdl.data import DataSpec
 from sparkdl.errors import InvalidTypeError
 from sparkdl.nn import Layer, Loss, Sequential, decode_layer, decode_loss, encode
 from sparkdl.nn.codec import LOSSES
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import Optimizer, Schedule
-from sparkdl.strategies import STRATEGIES, PeerStrategy, Strategy
-from sparkdl.train import BestModel, Callback, EarlyStopping, StopAtValue, TimeBudget, Training
+from sparkdl.strategies import STRATEGIES, PeerStrategy
+from sparkdl.train import Callback, Training
 
-__all__ = ["OBJECTS", "SOURCE", "as_object", "converter"]
-
-SOURCE = "estimator"  # begins the messages about wrong values
-CALLBACKS = {
-    "early_stopping": EarlyStopping,
-    "best_model": BestModel,
-    "stop_at": StopAtValue,
-    "time_budget": TimeBudget,
+SOURCE = "estimator"  # prefix of error messages
+BASE_CLASSES: dict[str, tuple[type, ...]] = {
+    "loss": (Loss,),
+    "optimizer": (Optimizer,),
+    "schedule": (Schedule,),
+    "strategy": (PeerStrategy, *STRATEGIES.values()),
 }
-WATCHING = Schema({Callback: Named(CALLBACKS)})
-
-
-class _Section(NamedTuple):
-    """A param like a section of a configuration: its type there, and what an object must be."""
-
-    kind: Any
-    base: tuple[type, ...]
-
-
-SECTIONS = {
-    "loss": _Section(Loss, (Loss,)),
-    "optimizer": _Section(Optimizer, (Optimizer,)),
-    "schedule": _Section(Schedule, (Schedule,)),
-    "strategy": _Section(Strategy, (PeerStrategy, *STRATEGIES.values())),
-}
-OBJECTS = (*SECTIONS, "network", "callbacks")  # params whose values stand for objects
-# Params that are tables; some of their keys are params of their own.
-TABLES: dict[str, tuple[type, tuple[str, ...]]] = {
+OBJECTS = (*BASE_CLASSES, "network", "callbacks")  # params whose values represent objects
+# Params that stay dicts: the dataclass that defines their keys, and the keys that are set through other params.
+DICT_PARAMS: dict[str, tuple[type, tuple[str, ...]]] = {
     "data": (DataSpec, ("features", "label", "weight", "valid_column", "target", "dtype", "entries")),
     "training": (TrainingConfig, ("master", "workers")),
 }
 
 
 def converter(name: str) -> Callable[[Any], Any]:
-    """What makes the value of a param of what a user gives for it: plain data, as Spark ML saves them.
+    """Create the Spark ML type converter that validates the param `name` and turns its value into plain data.
 
-    What only this session knows, such as a function of a notebook, stays the object that it is. Errors: ValueError or
-    TypeError, naming the key.
+    An object that cannot be serialized, such as a function defined in a notebook, is kept unchanged.
     """
 
     def convert(value: Any) -> Any:
-        found = as_object(name, value)
-        if name == "callbacks":
-            return [_plain(name, item) for item in found]
-        return _plain(name, found)
+        obj = as_object(name, value)
+        return [_dump_param(name, item) for item in obj] if name == "callbacks" else _dump_param(name, obj)
 
     return convert
 
 
 def as_object(name: str, value: Any) -> Any:
-    """What a param stands for. Errors: as `converter`."""
-    where = Where(SOURCE, name)
-    if name in TABLES:
-        return _table(value, *TABLES[name], where)
+    """Build the object that the value of the param `name` represents. Raise ValueError or TypeError if invalid."""
+    where = Where(SOURCE, name, python=True)
+    where.check_depth(value)
+    if name in DICT_PARAMS:
+        return _normalize_dict(value, *DICT_PARAMS[name], where)
     if name == "network":
-        return _network(value, where)
+        return _read_network(value, where)
     if name == "callbacks":
-        return [_callback(item, where.at(i)) for i, item in enumerate(value)]
-    section = SECTIONS[name]
-    if isinstance(value, section.base):
+        return SCHEMA.convert(list[Callback], list(value), where)
+    if isinstance(value, BASE_CLASSES[name]):
         return value
     if name == "loss" and isinstance(value, Mapping) and "kind" in value:
         return decode_loss(value)
     if not isinstance(value, str | Mapping):
-        raise InvalidTypeError(f"{name} is one of sparkdl's, a name or a table; got {type(value).__name__}.")
+        raise InvalidTypeError(f"{name} must be a sparkdl {name} object, a name or a dict; got {type(value).__name__}.")
     return named(name, value, SOURCE)
 
 
-def _plain(name: str, value: Any) -> Any:
-    """An object as plain data, or itself where there is none."""
+def _dump_param(name: str, value: Any) -> Any:
+    """Convert an object to plain data, or return it unchanged if it cannot be serialized."""
+    if isinstance(value, str | Mapping):
+        return value
     try:
-        if name == "callbacks":
-            return WATCHING.dump(value, Callback)
-        if name == "network":
-            return _plain_network(value)
-        if name == "loss" and type(value) not in LOSSES.values():
+        if isinstance(value, Layer | Loss) and type(value) not in LOSSES.values():
             return encode(value)
-        return SCHEMA.dump(value, SECTIONS[name].kind) if name in SECTIONS else value
-    except (StopIteration, ValueError):  # of no class that configurations know, or with a function among its fields
+        if name != "network" or isinstance(value, ModelConfig):
+            return SCHEMA.dump(value, {**SECTIONS, "callbacks": Callback, "network": ModelConfig}[name])
+    except NotSerializableError:
         return value
+    module, function = getattr(value, "__module__", None), getattr(value, "__qualname__", "")
+    importable = module != "__main__" and getattr(sys.modules.get(module or ""), function, None) is value
+    return {"function": f"{module}:{function}"} if importable else value
 
 
-def _table(value: Any, cls: type, without: tuple[str, ...], where: Where) -> dict[str, Any]:
-    """A table of plain values, each of them checked."""
+def _normalize_dict(value: Any, cls: type, excluded: tuple[str, ...], where: Where) -> dict[str, Any]:
+    """Validate a dict of some of the keys of `cls`, and convert its values to plain data."""
     if isinstance(value, Training):
-        value = {f.name: getattr(value, f.name) for f in fields(Training) if getattr(value, f.name) != f.default}
-        clip = value.pop("clip")
-        value |= {f"clip_{f.name}": found for f in fields(clip) if (found := getattr(clip, f.name)) is not None}
+        # Compare types too: an explicit epochs=10 must override a preset, unlike the default DefaultInt(10).
+        defaults, items = SCHEMA.dump(TrainingConfig()), SCHEMA.dump(TrainingConfig(value)).items()
+        value = {k: v for k, v in items if v != defaults.get(k) or type(v) is not type(defaults[k])}
     if not isinstance(value, Mapping):
-        raise where.must_be("a table", value)
-    known = {key: slot.kind for key, slot in slots(cls).items() if key not in without}
+        raise where.must_be("a dict", value)
+    kinds = {name: key.kind for name, key in list_keys(cls).items() if name not in excluded}
     for key in value:
-        if key not in known:
-            raise where.unknown(key, known)
-    converted = {key: SCHEMA.convert(known[key], item, where.at(key)) for key, item in value.items()}
-    return {key: SCHEMA.dump(item, known[key]) for key, item in converted.items()}
+        if key not in kinds:
+            raise where.unknown(key, kinds)
+    converted = {key: SCHEMA.convert(kinds[key], item, where.at(key)) for key, item in value.items()}
+    return {key: SCHEMA.dump(item, kinds[key]) for key, item in converted.items() if item is not None}
 
 
-def _callback(value: Any, where: Where) -> Callback:
-    if isinstance(value, Callback):
-        return value
-    return WATCHING.convert(Callback, value, where)  # type: ignore[no-any-return]
-
-
-def _network(value: Any, where: Where) -> Any:
-    """A name of the zoo, a layer, a builder, or a [model]."""
+def _read_network(value: Any, where: Where) -> Any:
+    """Convert the `network` param to a zoo name, a layer, a builder function or a ModelConfig."""
     if isinstance(value, str) and ":" not in value:
         if value not in ZOO:
             raise where.not_one_of(ZOO, value)
@@ -134,25 +109,10 @@ def _network(value: Any, where: Where) -> Any:
     if isinstance(value, Mapping) and "kind" in value:
         return decode_layer(value)
     if isinstance(value, Mapping):
-        module = str(value.get("function", "")).partition(":")[0]  # named by Python code, which may run it
+        module = str(value.get("function", "")).partition(":")[0]  # the caller could import this module anyway
         return SCHEMA.convert(ModelConfig, value, where._replace(allow_code=(module,)))
     if isinstance(value, list | tuple):
-        layers = enumerate(value)
-        return Sequential(
-            tuple(item if isinstance(item, Layer) else SCHEMA.convert(Layer, item, where.at(i)) for i, item in layers)
-        )
+        return Sequential(SCHEMA.convert(tuple[Layer, ...], value, where))
     if isinstance(value, Layer | ModelConfig) or callable(value):
         return value
     raise where.must_be('a name, layers, "module:function", or a function (in_shape, classes) -> layer', value)
-
-
-def _plain_network(value: Any) -> Any:
-    if isinstance(value, str):
-        return value
-    if isinstance(value, Layer):
-        return encode(value)
-    if isinstance(value, ModelConfig):
-        return SCHEMA.dump(value, ModelConfig)
-    module, name = getattr(value, "__module__", None), getattr(value, "__qualname__", "")
-    can_be_imported = module != "__main__" and getattr(sys.modules.get(module or ""), name, None) is value
-    return {"function": f"{module}:{name}"} if can_be_imported else value

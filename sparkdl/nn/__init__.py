@@ -1,11 +1,11 @@
-"""Layers, losses and models: descriptions that hold no arrays."""
+"""Layers, losses and models. They are immutable descriptions; parameters are passed in separately."""
 
 from typing import TYPE_CHECKING, Any
 
 from sparkdl._typing import Array, Shape
 from sparkdl.inputs import Input, Inputs
 from sparkdl.nn import initializers
-from sparkdl.nn._aliases import unknown_name
+from sparkdl.nn._aliases import build_attribute_error
 from sparkdl.nn.codec import decode_layer, decode_loss, encode
 from sparkdl.nn.containers.checkpointed import Checkpointed
 from sparkdl.nn.containers.graph import Graph, Node
@@ -228,7 +228,7 @@ __all__ = [
     "thaw",
 ]
 
-if not TYPE_CHECKING:  # to which every name would be known
+if not TYPE_CHECKING:  # a module __getattr__ would make type checkers accept any name
 
     def __getattr__(name: str) -> Any:
-        raise unknown_name(name, __all__)
+        raise build_attribute_error(name, __all__)

@@ -1,12 +1,12 @@
-"""What layers and losses of PyTorch and Keras are called here."""
+"""Hints that map PyTorch and Keras class names to their sparkdl equivalents."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-__all__ = ["unknown_name"]
+__all__ = ["build_attribute_error"]
 
-OTHERS = {
+EQUIVALENTS = {
     "batchnorm1d": "BatchNorm",
     "batchnorm2d": "BatchNorm",
     "batchnormalization": "BatchNorm",
@@ -20,8 +20,8 @@ OTHERS = {
 }
 
 
-def unknown_name(name: str, known: Sequence[str]) -> AttributeError:
-    """The error for a name that `sparkdl.nn` lacks, with the one that is probably meant."""
-    found = OTHERS.get(name.lower()) or {own.lower(): own for own in known}.get(name.lower())
-    hint = f"; here it is nn.{found}. help(nn.{found}) shows its arguments" if found else ""
+def build_attribute_error(name: str, known: Sequence[str]) -> AttributeError:
+    """Build the error for an unknown `sparkdl.nn` attribute, suggesting the equivalent class if there is one."""
+    equivalent = EQUIVALENTS.get(name.lower()) or {export.lower(): export for export in known}.get(name.lower())
+    hint = f"; use nn.{equivalent}. See help(nn.{equivalent}) for its arguments" if equivalent else ""
     return AttributeError(f"module 'sparkdl.nn' has no attribute {name!r}{hint}")

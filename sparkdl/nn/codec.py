@@ -1,25 +1,24 @@
-"""Layers, losses and initializers as plain data for JSON and TOML, and back.
+"""Registries of layers, losses and initializers, and their stored form.
 
-An object becomes `{"kind": "conv2d", "filters": 8, ...}`: the name of its class and the fields that differ from their
-defaults, nested objects alike. A class of a user's own is named with its module, `{"kind": "my_layers:Scale"}`, and
-must have been defined or imported before it is read: data never cause an import, or run anything but a constructor.
+An object is stored as `{"kind": "conv2d", "filters": 8, ...}`, with the fields that differ from their defaults. A
+custom class is stored with its module, as `{"kind": "my_layers:Scale"}`, and must be defined before loading. Stored
+data never triggers an import and runs nothing but constructors.
 """
 
 from __future__ import annotations
 
-import difflib
 import sys
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import MISSING, Field, fields, is_dataclass
+from dataclasses import is_dataclass
 from typing import Any
 
-import numpy as np
-
-from sparkdl.errors import InvalidValueError
+from sparkdl._text import suggest
+from sparkdl.codec import Named, Schema, Where
+from sparkdl.errors import ConfigError
 from sparkdl.inputs import Input
 from sparkdl.nn import initializers
 from sparkdl.nn.containers import checkpointed, graph, sequential
-from sparkdl.nn.layer import Layer, kind_of
+from sparkdl.nn.layer import Layer, kind_of, to_snake_case
 from sparkdl.nn.layers import (
     activation,
     attention,
@@ -49,7 +48,7 @@ from sparkdl.nn.losses.basic import Loss
 
 __all__ = ["INITIALIZERS", "LAYERS", "LOSSES", "PARTS", "decode_layer", "decode_loss", "encode"]
 
-Data = dict[str, Any]  # what JSON can hold
+CustomClasses = Mapping[str, type] | Iterable[type]
 
 
 def _by_kind(*classes: type) -> dict[str, type[Any]]:
@@ -164,139 +163,134 @@ INITIALIZERS: dict[str, type[Any]] = _by_kind(
     initializers.Zeros,
 )
 
-PARTS: dict[str, type[Any]] = _by_kind(Input, graph.Node)  # what layers are made of besides layers
-KNOWN = {**LAYERS, **LOSSES, **INITIALIZERS, **PARTS}
+PARTS: dict[str, type[Any]] = _by_kind(Input, graph.Node)  # other dataclasses that appear in layer fields
+BUILT_IN = {**LAYERS, **LOSSES, **INITIALIZERS, **PARTS}
+
+# The first release stored custom classes under their bare kind, so in its files any kind not listed here is custom.
+LEGACY_KINDS = frozenset({
+    "arctan", "arctanh", "avg_pool1d", "avg_pool2d", "batch_norm", "binary_cross_entropy", "binary_hinge",
+    "checkpointed", "concat", "constant", "conv1d", "conv2d", "conv2d_transpose", "cosine_distance", "crop2d", "dense",
+    "dropout", "elu", "embedding", "flatten", "gelu", "global_avg_pool", "glorot_normal", "glorot_uniform", "graph",
+    "group_norm", "gru", "he_normal", "he_uniform", "hinge", "huber", "input", "joint", "kl_divergence", "layer_norm",
+    "leaky_relu", "lecun_normal", "lecun_uniform", "locally_connected2d", "log", "log_sigmoid", "log_softmax", "lstm",
+    "mae", "max_pool1d", "max_pool2d", "mse", "multi_head_attention", "node", "ones", "orthogonal", "pad_channels",
+    "permute", "positional_encoding", "random_normal", "reconstruction", "relu", "reshape", "residual", "sequential",
+    "sigmoid", "silu", "simplernn", "softmax", "softmax_cross_entropy", "softplus", "tanh", "transformer_block",
+    "triplet", "up_sample2d", "zero_pad2d", "zeros",
+})  # fmt: skip
 
 
-def encode(obj: Any) -> Data:
-    """The data of a layer, loss or initializer: any frozen dataclass whose fields are numbers, text or such objects.
+def encode(obj: object) -> dict[str, Any]:
+    """Convert a layer, loss or initializer to JSON-compatible data.
 
-    Raises ValueError for anything else.
+    Args:
+        obj: A frozen dataclass whose fields are numbers, strings, sequences or other such dataclasses.
+
+    Returns:
+        A dict with the object's "kind" and the fields that differ from their defaults.
+
+    Raises:
+        ValueError: If `obj` is not a dataclass, or a field holds a function, an array or similar.
+
+    Example:
+        >>> from sparkdl import nn
+        >>> nn.encode(nn.Dense(3, bias=False))
+        {'kind': 'dense', 'units': 3, 'bias': False}
     """
-    cls: type = type(obj)
-    if not is_dataclass(cls):
-        raise InvalidValueError(
-            f"{cls.__module__}.{cls.__qualname__} cannot be written as data: it is not a dataclass. Decorate its class "
-            "with @dataclass(frozen=True)."
-        )
-    kind = kind_of(cls)
-    data: Data = {"kind": kind if KNOWN.get(kind) is cls else _full_name(cls)}
-    for f in fields(cls):
-        where, default = f"{kind}.{f.name}", _default(f)
-        value = _encode_value(getattr(obj, f.name), where)
-        if f.init and (default is MISSING or value != _encode_value(default, where)):
-            data[f.name] = value
+    family = _build_family(BUILT_IN, None, None, legacy=False)
+    data: dict[str, Any] = Schema({Layer: family}, tagged=family, omit_defaults=True).dump(obj, Layer)
     return data
 
 
-def decode_layer(data: Mapping[str, Any]) -> Layer:
-    """The layer that `encode` wrote.
+def decode_layer(data: Mapping[str, Any], custom: CustomClasses | None = None, *, legacy: bool = False) -> Layer:
+    """Rebuild a layer from the output of `encode`.
 
-    Raises ValueError, naming the place and the nearest known name, for unknown kinds and fields, and for values that
-    the class refuses.
+    Args:
+        data: The encoded layer.
+        custom: Custom classes, as a list or as a dict keyed by kind. Classes that are not given here are looked up
+            among those already defined in this process.
+        legacy: Whether the first release wrote the data. It stored custom classes without their module, so a kind such
+            as "clip" then means the user's class, not the built-in layer that was added later.
+
+    Returns:
+        The layer.
+
+    Raises:
+        ConfigError: If a kind or field is unknown, a value is invalid, or a custom class is not available.
     """
-    layer: Layer = _decode(data, "layer", LAYERS, {**LAYERS, **INITIALIZERS, **PARTS}, Layer)
+    nested = _build_family({**LAYERS, **INITIALIZERS, **PARTS}, None, custom, legacy)
+    schema = Schema({Layer: _build_family(LAYERS, Layer, custom, legacy)}, tagged=nested)
+    layer: Layer = schema.convert(Layer, data, Where("", "layer", python=True))
     return layer
 
 
-def decode_loss(data: Mapping[str, Any]) -> Loss:
-    """The loss that `encode` wrote; as `decode_layer`."""
-    loss: Loss = _decode(data, "loss", LOSSES, LOSSES, Loss)
+def decode_loss(data: Mapping[str, Any], custom: CustomClasses | None = None, *, legacy: bool = False) -> Loss:
+    """Rebuild a loss from the output of `encode`.
+
+    Args:
+        data: The encoded loss.
+        custom: Custom classes, as a list or as a dict keyed by kind.
+        legacy: Whether the first release wrote the data; see `decode_layer`.
+
+    Returns:
+        The loss.
+
+    Raises:
+        ConfigError: If a kind or field is unknown, a value is invalid, or a custom class is not available.
+    """
+    nested = _build_family(LOSSES, None, custom, legacy)
+    schema = Schema({Loss: _build_family(LOSSES, Loss, custom, legacy)}, tagged=nested)
+    loss: Loss = schema.convert(Loss, data, Where("", "loss", python=True))
     return loss
 
 
-def _default(field: Field[Any]) -> Any:
-    return field.default if field.default_factory is MISSING else field.default_factory()
+def _build_family(built_in: Mapping[str, type], base: type | None, custom: CustomClasses | None, legacy: bool) -> Named:
+    """Combine built-in classes with a lookup of custom subclasses of `base` (None also allows initializers)."""
+    supplied = dict(custom) if isinstance(custom, Mapping) else {kind_of(cls): cls for cls in custom or ()}
+    classes = {kind: cls for kind, cls in built_in.items() if not legacy or kind in LEGACY_KINDS}
 
-
-def _encode_value(value: Any, where: str) -> Any:
-    if isinstance(value, np.generic):
-        value = value.item()
-    if value is None or isinstance(value, bool | int | float | str):
-        return value
-    if isinstance(value, list | tuple):
-        return [_encode_value(v, f"{where}[{i}]") for i, v in enumerate(value)]
-    if is_dataclass(value) and not isinstance(value, type):
-        return encode(value)
-    raise InvalidValueError(
-        f"{where} = {value!r} cannot be written as data; use numbers, text, layers or initializers."
-    )
-
-
-def _decode(
-    data: Any, where: str, top: Mapping[str, type[Any]], nested: Mapping[str, type[Any]], base: type | None = None
-) -> Any:
-    """Build one object. top: the kinds allowed for it, beside own classes of `base`; nested: those for its fields."""
-    if not isinstance(data, Mapping) or not isinstance(data.get("kind"), str):
-        raise InvalidValueError(
-            f'{where}: must be a table with a "kind", one of {", ".join(sorted(top))}; got {data!r}.'
+    def find_custom(kind: str, where: Where) -> type:
+        module, _, qualname = kind.rpartition(":")
+        name = qualname.rpartition(".")[2]
+        for key, cls in supplied.items():
+            if key in (kind, name, to_snake_case(name)) or (module and cls.__name__ == name):
+                return cls
+        argument = "losses" if built_in is LOSSES else "layers"
+        if not module and not legacy:
+            raise ConfigError(f"{where.key}: unknown kind {kind!r}. {suggest(kind, sorted(classes), noun='kinds')}")
+        for cls in _list_candidates(module, qualname):
+            if _is_allowed(cls, base):
+                return cls
+        origin = {"": "", "__main__": " from a notebook or main script"}.get(module, f" from the module {module}")
+        raise ConfigError(
+            f"{where.key}: the custom class {name!r}{origin} is not defined in this process. Import or define it "
+            f"before loading, or pass it explicitly: load(path, {argument}={{{to_snake_case(name)!r}: YourClass}})."
         )
-    kind = data["kind"]
-    if kind not in top and ":" not in kind:
-        raise InvalidValueError(f"{where}: unknown kind {kind!r}. {_nearest(kind, top)}")
-    cls = top[kind] if kind in top else _own_class(kind, where, base)
-    given = {k: v for k, v in data.items() if k != "kind"}
-    known = {f.name: f for f in fields(cls) if f.init}
-    for name in given:
-        if name not in known:
-            raise InvalidValueError(f"{where}: {kind} has no field {name!r}. {_nearest(name, known)}")
-    missing = [name for name, f in known.items() if name not in given and _default(f) is MISSING]
-    if missing:
-        raise InvalidValueError(f"{where}: {kind} needs {', '.join(missing)}.")
-    values = {name: _decode_value(value, f"{where}.{name}", nested) for name, value in given.items()}
-    try:
-        return cls(**values)
-    except (TypeError, ValueError) as e:
-        raise InvalidValueError(f"{where}: {e}") from e
+
+    return Named(classes, tag="kind", find_custom=find_custom)
 
 
-def _decode_value(value: Any, where: str, kinds: Mapping[str, type[Any]]) -> Any:
-    if isinstance(value, Mapping):
-        return _decode(value, where, kinds, kinds)
-    if isinstance(value, list | tuple):
-        return tuple(_decode_value(v, f"{where}[{i}]", kinds) for i, v in enumerate(value))
-    return value
+def _list_candidates(module: str, qualname: str) -> list[Any]:
+    """List the defined classes that a stored name may refer to: the exact match, then namesakes, newest first."""
+    exact: Any = sys.modules.get(module)
+    for part in qualname.split("."):
+        exact = getattr(exact, part, None)
+    name = qualname.rpartition(".")[2]
+    defined = [cls for base in (Layer, Loss) for cls in _walk_subclasses(base)]
+    namesakes = [cls for cls in defined if (cls.__name__ if module else kind_of(cls)) == name]
+    namesakes.sort(key=lambda cls: (cls.__module__, cls.__qualname__) != (module, qualname))
+    # A user's class must never resolve to a sparkdl class of the same name, even if their module imports that class.
+    internal = module.startswith("sparkdl.")
+    return [c for c in (exact, *namesakes) if isinstance(c, type) and c.__module__.startswith("sparkdl.") == internal]
 
 
-def _full_name(cls: type) -> str:
-    return f"{cls.__module__}:{cls.__qualname__}"
+def _is_allowed(cls: type, base: type | None) -> bool:
+    """Return whether stored data may instantiate `cls`: only dataclass layers, losses and initializers."""
+    return is_dataclass(cls) and (issubclass(cls, base or (Layer, Loss)) or (base is None and "__call__" in dir(cls)))
 
 
-def _own_class(kind: str, where: str, base: type | None) -> type[Any]:
-    """The class of a user's own that `encode` has named: the one of that module, else the newest of that name.
-
-    base: what it must be a subclass of; None also allows initializers. Errors: ValueError saying how to bring it.
-    """
-    module, _, name = kind.partition(":")
-    there: Any = sys.modules.get(module)
-    for part in name.split("."):
-        there = getattr(there, part, None)
-    last = name.rpartition(".")[2]
-    alike = [cls for top in (Layer, Loss) for cls in _subclasses(top) if cls.__name__ == last]
-    alike.sort(key=lambda cls: _full_name(cls) != kind)  # those of the same place first
-    found: type[Any] | None = next((cls for cls in (there, *alike) if _may_be_named(cls, base)), None)
-    if found is None:
-        place = "a notebook or a main script" if module == "__main__" else f"the module {module}"
-        raise InvalidValueError(
-            f"{where}: {last} is a class of your own, from {place}, which this session does not know. Import its "
-            "module, or run the code that defines it, and load again."
-        )
-    return found
-
-
-def _may_be_named(cls: Any, base: type | None) -> bool:
-    if not isinstance(cls, type) or not is_dataclass(cls):
-        return False
-    return issubclass(cls, base or (Layer, Loss)) or (base is None and "__call__" in dir(cls))
-
-
-def _subclasses(cls: type[Any]) -> Iterator[type[Any]]:
-    """All that are defined, the newest first."""
-    for sub in reversed(cls.__subclasses__()):
-        yield from _subclasses(sub)
-        yield sub
-
-
-def _nearest(name: str, known: Iterable[str]) -> str:
-    close = difflib.get_close_matches(name, known, n=1, cutoff=0.5)
-    return f"Did you mean {close[0]!r}?" if close else f"Known: {', '.join(sorted(known)) or 'none'}."
+def _walk_subclasses(cls: type[Any]) -> Iterator[type[Any]]:
+    """Yield all direct and indirect subclasses, newest first."""
+    for subclass in reversed(cls.__subclasses__()):
+        yield from _walk_subclasses(subclass)
+        yield subclass

@@ -1,4 +1,4 @@
-"""What a layer costs, in closed form: operations, the longest chain of them, memory."""
+"""Analytical cost model for layers: operations, critical path and memory traffic."""
 
 from __future__ import annotations
 
@@ -9,17 +9,16 @@ __all__ = ["Cost", "sums_of_products", "tree"]
 
 @dataclass(frozen=True)
 class Cost:
-    """The cost of one sample's forward pass in evaluation (work and depth as in Ben-Nun & Hoefler 2019).
+    """Cost of one sample's forward pass at inference, in the work-depth model (Ben-Nun and Hoefler 2019).
 
-    madds: multiply-adds of products with weights and of scores; element-wise work counts as none.
-    work: operations. Additions, multiplications, divisions, comparisons and elementary functions are one each, an
-        activation is one for an entry whatever its formula. Taps on padding count as any others.
-    depth: operations on the longest path of those that wait for each other: the time on as many processors as one
-        likes. Sums and maxima are trees; a layer, or a step of a recurrence, begins when all that it reads is there.
-        `work / depth` is how many processors can be busy on average.
-    moved: numbers read and written if every layer reads its input and its parameters from memory, once, and writes
-        its output there.
-    parameters: numbers that the layer keeps. Both times the size of a number are bytes.
+    Args:
+        madds: Multiply-adds in matrix products and convolutions. Element-wise operations are not counted.
+        work: Total operations. Each arithmetic operation, comparison, elementary function or activation counts as one,
+            including those on padding.
+        depth: Length of the critical path, with sums and maxima computed as trees. A layer or recurrent step starts
+            once all its inputs are ready. `work / depth` is the average parallelism.
+        moved: Values read and written if each layer reads its input and parameters once and writes its output once.
+        parameters: Number of parameter values.
     """
 
     madds: int = 0
@@ -29,15 +28,15 @@ class Cost:
     parameters: int = 0
 
     def then(self, other: Cost) -> Cost:
-        """This and, after it, the other."""
+        """Return the cost of running this computation and then `other`; depths add up."""
         return self._plus(other, self.depth + other.depth)
 
     def beside(self, other: Cost) -> Cost:
-        """This and the other at the same time."""
+        """Return the cost of running this computation in parallel with `other`; the larger depth applies."""
         return self._plus(other, max(self.depth, other.depth))
 
     def times(self, n: int) -> Cost:
-        """This n times at the same time."""
+        """Return the cost of running `n` copies of this computation in parallel."""
         return Cost(n * self.madds, n * self.work, self.depth, n * self.moved, n * self.parameters)
 
     def _plus(self, other: Cost, depth: int) -> Cost:
@@ -51,10 +50,10 @@ class Cost:
 
 
 def tree(n: int) -> int:
-    """ceil(log2 n): the depth of a sum, or of a maximum, of n terms."""
+    """Return ceil(log2(n)), the depth of a tree reduction over `n` terms."""
     return max(n - 1, 0).bit_length()
 
 
 def sums_of_products(outputs: int, terms: int, bias: bool) -> Cost:
-    """`outputs` numbers, each the sum of `terms` products and, with a bias, of one number more; no memory counted."""
+    """Return the arithmetic cost of `outputs` dot products of length `terms`, with an optional bias."""
     return Cost(outputs * terms, outputs * (2 * terms - (not bias)), 1 + tree(terms + bias))

@@ -1,8 +1,8 @@
-"""Where gradients are added up: a place that holds nothing yet takes the first term as it comes.
+"""Gradient accumulators that are zeroed lazily.
 
-Clearing the gradients of a large net and adding to them costs as much as an optimizer's update. So a pass may begin
-with memory of undefined contents. A layer that reads `g["W"]` gets an array, zeroed if nothing has been added so far;
-one that adds by `add(place(g, "W"), ...)` spares the zeros, and the product where the parameter is frozen.
+Zeroing a large gradient buffer and adding to it costs as much as an optimizer step, so a pass may start on
+uninitialized memory. Reading `g["W"]` zeroes the array on first access. `add` and `add_product` instead overwrite it
+with the first term, and skip the work for frozen parameters.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ __all__ = ["Fresh", "Gradients", "Unwanted", "add", "add_product", "fresh", "pla
 
 
 class Fresh:
-    """The place of one gradient: an array whose contents count only once something has been added."""
+    """A gradient accumulator whose memory is uninitialized until its first use."""
 
     __slots__ = ("array", "empty")
 
@@ -29,20 +29,20 @@ class Fresh:
         self.array, self.empty = array, True
 
     def settled(self) -> Array:
-        """The array, zeroed if nothing has been added."""
+        """Return the array, zeroing it if nothing has been added yet."""
         if self.empty:
             self.array[...] = 0
             self.empty = False
         return self.array
 
     def filled(self) -> Array:
-        """The array, which the caller overwrites as a whole."""
+        """Return the array without zeroing it. The caller must overwrite all of it."""
         self.empty = False
         return self.array
 
 
 class Unwanted:
-    """The place of a gradient that nobody asks for, that of a frozen parameter: what is added to it is forgotten."""
+    """The accumulator of a frozen parameter, which discards everything added to it."""
 
     __slots__ = ("like",)
 
@@ -50,33 +50,35 @@ class Unwanted:
         self.like = like
 
     def settled(self) -> Array:
-        """An array for layers that add to one, whatever it is for."""
+        """Return a throwaway array for layers that always accumulate their gradients."""
         return np.zeros_like(self.like)
 
 
 class Gradients(MutableMapping[str, Any]):
-    """The gradients of a layer by name, those of a container's sublayers nested: arrays to add to, in place.
+    """A layer's gradient accumulators by name, nested for containers.
 
-    With `fresh`, what the arrays hold does not count. One that cannot be written to is that of a frozen parameter.
+    Args:
+        arrays: The gradient arrays. A read-only array marks a frozen parameter.
+        fresh: Whether to treat the arrays as uninitialized.
     """
 
     def __init__(self, arrays: Mapping[str, Any], fresh: bool = True) -> None:
-        self.places = {name: _place(value, fresh) for name, value in arrays.items()}
+        self.places = {name: _wrap_accumulator(value, fresh) for name, value in arrays.items()}
 
     def __getitem__(self, name: str) -> Any:
-        found = self.places[name]
-        return found.settled() if isinstance(found, Fresh | Unwanted) else found
+        accumulator = self.places[name]
+        return accumulator.settled() if isinstance(accumulator, Fresh | Unwanted) else accumulator
 
     def __setitem__(self, name: str, value: Any) -> None:
-        """`g[name] += value` ends here, with the array that it has added to. Errors: ValueError for any other."""
+        """Allow `g[name] += value`. Raise ValueError if a different array is assigned."""
         if not isinstance(self.places[name], Unwanted) and value is not self[name]:
             raise InvalidValueError(
-                f"A layer adds to its gradients in place, since others may have added before; got a new value for "
+                "A layer must accumulate its gradients in place, but it assigned a new array to "
                 f'g["{name}"]. Write g["{name}"] += value.'
             )
 
     def __delitem__(self, name: str) -> None:
-        raise InvalidTypeError(f'g["{name}"] cannot be deleted: gradients have fixed places.')
+        raise InvalidTypeError(f'g["{name}"] cannot be deleted: it is a view of the model gradient.')
 
     def __iter__(self) -> Iterator[str]:
         return iter(self.places)
@@ -86,57 +88,57 @@ class Gradients(MutableMapping[str, Any]):
 
 
 def fresh(g: Mapping[str, Any]) -> Gradients:
-    """The gradients in a tree of arrays whose contents do not count."""
+    """Wrap nested uninitialized arrays as gradient accumulators."""
     return Gradients(g)
 
 
 def zero_untouched(g: Grads) -> None:
-    """Zero the places that nothing has been added to, in place."""
+    """Zero, in place, the accumulators that have received no gradient."""
     if isinstance(g, Gradients):
-        for found in g.places.values():
-            if isinstance(found, Fresh):
-                found.settled()
-            elif isinstance(found, Gradients):
-                zero_untouched(found)
+        for accumulator in g.places.values():
+            if isinstance(accumulator, Fresh):
+                accumulator.settled()
+            elif isinstance(accumulator, Gradients):
+                zero_untouched(accumulator)
 
 
 def place(g: Grads, name: str) -> Any:
-    """Where `add` and `add_product` add to g[name]; they need no zeros there."""
-    return g.places[name] if isinstance(g, Gradients) else _place(g[name], fresh=False)
+    """Return the accumulator of `g[name]` for `add` or `add_product`, without zeroing it."""
+    return g.places[name] if isinstance(g, Gradients) else _wrap_accumulator(g[name], fresh=False)
 
 
 def wanted(g: Grads, *names: str) -> bool:
-    """Whether anybody asks for one of these gradients, or for any where none is named."""
-    found = [place(g, name) for name in names or g]
-    return any(wanted(each) if isinstance(each, Gradients) else not isinstance(each, Unwanted) for each in found)
+    """Return whether any of the named parameters needs a gradient. With no names, check all of `g`."""
+    accumulators = [place(g, name) for name in names or g]
+    return any(wanted(each) if isinstance(each, Gradients) else not isinstance(each, Unwanted) for each in accumulators)
 
 
 def add(into: Any, value: Array) -> None:
-    """into += value, in place; into is a `place`."""
+    """Add `value` to the gradient accumulator `into`, in place."""
     if isinstance(into, Unwanted):
         return
     if isinstance(into, Fresh) and into.empty:
         np.copyto(into.filled(), value)
     else:
-        _array(into)[...] += value
+        _as_array(into)[...] += value
 
 
 def add_product(into: Any, a: Array, b: Array) -> None:
-    """into += a b, in place: a (R, K), b (K, C); into, a `place`, contiguous, of R C entries."""
+    """Add `a @ b` to the contiguous accumulator `into`, in place. a is (R, K) and b is (K, C)."""
     if isinstance(into, Unwanted):
         return
     if isinstance(into, Fresh) and into.empty:
         matmul(a, b, into.filled().reshape(len(a), b.shape[1]))
     else:
-        add_matmul(a, b, _array(into).reshape(len(a), b.shape[1]))
+        add_matmul(a, b, _as_array(into).reshape(len(a), b.shape[1]))
 
 
-def _array(into: Any) -> Array:
+def _as_array(into: Any) -> Array:
     array: Array = into.settled() if isinstance(into, Fresh) else into
     return array
 
 
-def _place(value: Any, fresh: bool) -> Any:
+def _wrap_accumulator(value: Any, fresh: bool) -> Any:
     if isinstance(value, Mapping):
         return Gradients(value, fresh)
     if not value.flags.writeable:

@@ -1,12 +1,7 @@
-"""Initial values of parameters: frozen callables `(rng, shape) -> array of float64`.
+"""Parameter initializers: frozen callables `(rng, shape) -> float64 array`.
 
-Shapes put outputs last, as in W (D, units) or W (kh, kw, C, F); then
-
-    fan_in = prod(shape[:-1])      fan_out = prod(shape[:-2]) * shape[-1]
-
-which for a convolution count the taps of the window. A vector has fan_in = 1.
-
-Initial values of arrays that are several weights: each is drawn by itself, so that its fans are its own.
+Weights have the output axis last, as in (D, units) or (kh, kw, C, F), so `fan_in = prod(shape[:-1])` and `fan_out =
+prod(shape[:-2]) * shape[-1]`. A vector has fan_in = 1.
 """
 
 from __future__ import annotations
@@ -41,26 +36,27 @@ __all__ = [
 ]
 
 
-PIECE = 1 << 22  # entries that are drawn at a time
+CHUNK_SIZE = 1 << 22  # values drawn at once
 
 
 def fans(shape: Shape) -> tuple[int, int]:
-    """(fan_in, fan_out) of a weight, at least 1 each."""
+    """Return the fan-in and fan-out of a weight shape, each at least 1."""
     fan_in, fan_out = math.prod(shape[:-1]), math.prod(shape[:-2]) * math.prod(shape[-1:])
     return max(fan_in, 1), max(fan_out, 1)
 
 
 def draw_into(parameter: Array, init: Initializer, rng: np.random.Generator) -> None:
-    """Draws a parameter in place. Where `init` has a method `rows`, which draws rows from a number on, a large table is
-    drawn in pieces, and its numbers are never all there in float64.
+    """Initialize a parameter in place.
+
+    If the initializer has a `rows` method, a large array is drawn in chunks to avoid a full float64 copy.
     """
-    if not hasattr(init, "rows") or parameter.size <= PIECE:
+    if not hasattr(init, "rows") or parameter.size <= CHUNK_SIZE:
         parameter[...] = init(rng, parameter.shape)
         return
-    step = max(1, PIECE * len(parameter) // parameter.size)
-    for at in range(0, len(parameter), step):
-        piece = parameter[at : at + step]
-        piece[...] = init.rows(rng, at, piece.shape)
+    step = max(1, CHUNK_SIZE * len(parameter) // parameter.size)
+    for offset in range(0, len(parameter), step):
+        chunk = parameter[offset : offset + step]
+        chunk[...] = init.rows(rng, offset, chunk.shape)
 
 
 def _uniform(rng: np.random.Generator, shape: Shape, variance: float) -> Array:
@@ -74,7 +70,7 @@ def _normal(rng: np.random.Generator, shape: Shape, variance: float) -> Array:
 
 @dataclass(frozen=True)
 class GlorotUniform:
-    """Uniform with variance 2 / (fan_in + fan_out), for layers before tanh or softmax (Glorot & Bengio 2010)."""
+    """Xavier uniform initializer with variance 2 / (fan_in + fan_out) (Glorot and Bengio 2010)."""
 
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
         return _uniform(rng, shape, 2 / sum(fans(shape)))
@@ -82,7 +78,7 @@ class GlorotUniform:
 
 @dataclass(frozen=True)
 class GlorotNormal:
-    """Normal with variance 2 / (fan_in + fan_out) (Glorot & Bengio 2010)."""
+    """Xavier normal initializer with variance 2 / (fan_in + fan_out) (Glorot and Bengio 2010)."""
 
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
         return _normal(rng, shape, 2 / sum(fans(shape)))
@@ -90,7 +86,7 @@ class GlorotNormal:
 
 @dataclass(frozen=True)
 class HeUniform:
-    """Uniform with variance 2 / fan_in, for layers before ReLU (He et al. 2015)."""
+    """Kaiming uniform initializer with variance 2 / fan_in, suited to ReLU (He et al. 2015)."""
 
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
         return _uniform(rng, shape, 2 / fans(shape)[0])
@@ -98,7 +94,7 @@ class HeUniform:
 
 @dataclass(frozen=True)
 class HeNormal:
-    """Normal with variance 2 / fan_in, for layers before ReLU (He et al. 2015)."""
+    """Kaiming normal initializer with variance 2 / fan_in, suited to ReLU (He et al. 2015)."""
 
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
         return _normal(rng, shape, 2 / fans(shape)[0])
@@ -106,7 +102,7 @@ class HeNormal:
 
 @dataclass(frozen=True)
 class LecunUniform:
-    """Uniform with variance 1 / fan_in: unit variance is kept through a linear layer (LeCun et al. 1998)."""
+    """Uniform initializer with variance 1 / fan_in, which preserves the input variance (LeCun et al. 1998)."""
 
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
         return _uniform(rng, shape, 1 / fans(shape)[0])
@@ -114,7 +110,7 @@ class LecunUniform:
 
 @dataclass(frozen=True)
 class LecunNormal:
-    """Normal with variance 1 / fan_in: unit variance is kept through a linear layer (LeCun et al. 1998)."""
+    """Normal initializer with variance 1 / fan_in, which preserves the input variance (LeCun et al. 1998)."""
 
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
         return _normal(rng, shape, 1 / fans(shape)[0])
@@ -122,10 +118,13 @@ class LecunNormal:
 
 @dataclass(frozen=True)
 class Orthogonal:
-    """gain times a random matrix of orthonormal rows or columns, whichever are fewer (Saxe et al. 2014).
+    """Initializer that draws a random semi-orthogonal matrix (Saxe et al. 2014).
 
-    The shape is read as (prod(shape[:-1]), shape[-1]). The signs of R's diagonal are moved into Q, which makes the
-    draw uniform over orthogonal matrices (Mezzadri 2007).
+    The weight is treated as a matrix of shape (prod(shape[:-1]), shape[-1]). Correcting the signs of the QR
+    decomposition makes the distribution uniform (Mezzadri 2007).
+
+    Args:
+        gain: Factor applied to the matrix.
     """
 
     gain: float = 1.0
@@ -143,7 +142,7 @@ class Orthogonal:
 
 @dataclass(frozen=True)
 class Zeros:
-    """All zeros."""
+    """Initializer that fills a parameter with zeros."""
 
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
         return np.zeros(shape)
@@ -151,7 +150,7 @@ class Zeros:
 
 @dataclass(frozen=True)
 class Ones:
-    """All ones."""
+    """Initializer that fills a parameter with ones."""
 
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
         return np.ones(shape)
@@ -159,7 +158,7 @@ class Ones:
 
 @dataclass(frozen=True)
 class Constant:
-    """All equal to `value`."""
+    """Initializer that fills a parameter with `value`."""
 
     value: float
 
@@ -169,7 +168,7 @@ class Constant:
 
 @dataclass(frozen=True)
 class RandomNormal:
-    """Normal with mean 0 and standard deviation `std`, whatever the shape."""
+    """Normal initializer with mean 0 and the fixed standard deviation `std`."""
 
     std: float = 0.05
 
@@ -181,13 +180,13 @@ class RandomNormal:
         return self.rows(rng, 0, shape)
 
     def rows(self, rng: np.random.Generator, start: int, shape: Shape) -> Array:
-        """The rows from `start` on, which are as all others."""
+        """Draw a chunk of rows with the given shape. The distribution does not depend on `start`."""
         return self.std * rng.standard_normal(shape)
 
 
 @dataclass(frozen=True)
 class Signs:
-    """+1 or -1, each as likely."""
+    """Initializer that draws +1 or -1 with equal probability."""
 
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
         return rng.integers(0, 2, shape) * 2.0 - 1.0
@@ -195,7 +194,7 @@ class Signs:
 
 @dataclass(frozen=True)
 class MemberUniform:
-    """Uniform in +-1 / sqrt(D) for weights (K, D, units) of K members, which do not see each other's inputs."""
+    """Uniform initializer in +-1 / sqrt(D) for the stacked weights (K, D, units) of K ensemble members."""
 
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
         limit = 1 / math.sqrt(shape[-2]) if len(shape) > 1 else 1.0
@@ -204,7 +203,7 @@ class MemberUniform:
 
 @dataclass(frozen=True)
 class SideBySide:
-    """`parts` matrices (D, K / parts) side by side in (D, K)."""
+    """Initializer for `parts` concatenated matrices, drawn separately so that each has its own fan-out."""
 
     init: Initializer
     parts: int
@@ -215,7 +214,7 @@ class SideBySide:
 
 @dataclass(frozen=True)
 class EachPlace:
-    """A weight (...) for each of H x W places in (H, W, ...)."""
+    """Initializer for shape (H, W, ...) that draws a separate weight for each spatial position."""
 
     init: Initializer
 

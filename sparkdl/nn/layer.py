@@ -1,6 +1,7 @@
-"""The contract of a layer: a frozen description that holds no arrays.
+"""The Layer base class and the context of a forward or backward pass.
 
-Parameters come in, caches go out. A layer pickles small, is safe in threads, and tests in isolation.
+Layers hold no arrays: parameters are passed in and caches are returned. This makes them thread-safe and cheap to
+serialize.
 """
 
 from __future__ import annotations
@@ -41,11 +42,17 @@ __all__ = [
 
 Initializer = Callable[[np.random.Generator, Shape], Array]
 Params = Mapping[str, Any]  # name -> array, or name of a sublayer -> Params
-Grads = MutableMapping[str, Any]  # the same for gradients, which are added to: g["W"] += ...
+Grads = MutableMapping[str, Any]  # same structure as Params; accumulated in place: g["W"] += ...
 
 
 class ParamSpec(NamedTuple):
-    """Shape and initial value of one parameter. One that is not trainable is a *buffer* (running statistics)."""
+    """Declaration of one parameter of a layer.
+
+    Args:
+        shape: Shape of the array.
+        init: Initializer that draws its initial value.
+        trainable: False for a buffer, such as BatchNorm's running statistics.
+    """
 
     shape: Shape
     init: Initializer
@@ -53,39 +60,41 @@ class ParamSpec(NamedTuple):
 
 
 class Clock(Protocol):
-    """Where a profile is kept: `span(name)` times what runs inside it."""
+    """A profiler whose `span(name)` context manager times the enclosed code."""
 
     def span(self, name: str) -> AbstractContextManager[None]: ...
 
 
 class RowSharing(Protocol):
-    """Workers that share the rows of a microbatch, n of N here, and have slices of a layer's weights.
+    """Collectives for tensor parallelism, where each worker holds a shard of a layer's weights.
 
-    They exchange own rows with all features, (n, ..., K), and all rows with a slice of the features, (N, ..., k).
+    Activations move between two layouts: this worker's n rows with all K features, (n, ..., K), and all N rows with
+    this worker's k features, (N, ..., k).
     """
 
     def gather(self, x: Array) -> Array:
-        """Own rows (n, ...) -> all rows (N, ...)."""
+        """All-gather the rows of all workers: (n, ...) -> (N, ...)."""
 
     def sum_rows(self, terms: Array) -> Array:
-        """One term for all rows (N, ...) from each worker, used up -> the sums of own rows (n, ...)."""
+        """Reduce-scatter: sum `terms` (N, ...) over workers and return the local rows. Overwrites `terms`."""
 
     def to_rows(self, y: Array, width: int) -> Array:
-        """(N, ..., k) -> (n, ..., width)."""
+        """Redistribute from feature shards (N, ..., k) to row shards (n, ..., width)."""
 
     def to_slices(self, y: Array) -> Array:
-        """(n, ..., K) -> (N, ..., k)."""
+        """Redistribute from row shards (n, ..., K) to feature shards (N, ..., k)."""
 
 
 @dataclass(frozen=True)
 class Exchange:
-    """What a pass has to do with other workers; None for what the training mode leaves out.
+    """Hooks through which layers communicate with other workers. Hooks that a strategy does not use are None.
 
-    `ready(path)` hears in the backward pass that the gradients of the layer at `path` are complete. `allreduce(sums)`
-    adds up an array over all workers that share the minibatch, in place: every one of them calls it, in the same order.
-    `outer(g, x, dy)` may take over to add x^T dy to the gradient g (D, units) of a weight matrix, for x (R, D) and dy
-    (R, units), and says whether it does: a layer asks it in the backward pass, and where nobody does adds the product.
-    `rows` is for layers of which each worker has a slice.
+    Args:
+        ready: Called with a layer's path in the backward pass, once that layer's gradients are complete.
+        allreduce: Sums an array in place over the workers that share the minibatch. All must call it in the same order.
+        outer: Called as `outer(g, x, dy)` with x (R, D) and dy (R, units). Returns True if it takes responsibility for
+            adding `x.T @ dy` to the weight gradient g; otherwise the layer adds the product.
+        rows: Collectives for tensor-parallel layers.
     """
 
     ready: Callable[[str], None] | None = None
@@ -96,11 +105,16 @@ class Exchange:
 
 @dataclass(frozen=True)
 class Ctx:
-    """What a pass needs besides arrays: training or not, the source of randomness, and, when profiling, a clock.
+    """Context of a forward or backward pass.
 
-    `path` says where in the net the pass stands; it is kept up only for a clock or for `exchange.ready`. `dx` tells a
-    backward pass whether the gradient of the layer's input is wanted; where it is not, what `backward` returns has no
-    meaning. `keep` says whether a backward pass will follow: where none does, caches may be anything.
+    Args:
+        train: Whether layers such as Dropout and BatchNorm run in training mode.
+        rng: Random generator for stochastic layers.
+        clock: Profiler, or None if profiling is off.
+        path: Path of the current layer in the network. Tracked only if `clock` or `exchange.ready` is set.
+        exchange: Hooks for communication with other workers.
+        dx: Whether the input gradient is needed. If False, the return value of `backward` is ignored.
+        keep: Whether a backward pass will follow. If False, the cache returned by `forward` is ignored.
     """
 
     train: bool = False
@@ -112,71 +126,107 @@ class Ctx:
     keep: bool = True
 
     def child(self, name: str, dx: bool = True) -> Ctx:
-        """The context of the sublayer `name`: this one with a longer path, and `dx` as its container needs it."""
+        """Return the context for the sublayer `name`. `dx` says whether its input gradient is needed."""
         path = self.path
         if self.clock is not None or self.exchange.ready is not None:
             path = f"{path}/{name}" if path else name
         return self if (path, dx) == (self.path, self.dx) else replace(self, path=path, dx=dx)
 
     def span(self, name: str) -> AbstractContextManager[None]:
-        """Time the enclosed work as `name/path` when a profile is kept; free otherwise."""
+        """Return a context manager that times its block as "name/path". It does nothing if profiling is off."""
         if self.clock is None:
             return nullcontext()
         return self.clock.span(f"{name}/{self.path}" if self.path else name)
 
 
 class Layer(ABC):
-    """One differentiable function with named parameters. Subclasses are frozen dataclasses and are final.
+    """Base class for layers: differentiable functions with named parameters.
 
-    Arrays are channels last, `x (N, ...)`, with the batch axis first; shapes in `out_shape` and `specs` leave it out.
+    Subclass it as a frozen dataclass and implement `out_shape`, `forward` and `backward`, plus `specs` if the layer has
+    parameters. There is no autograd; `check_layer` verifies a backward pass numerically.
 
-    `forward` never changes a parameter. `backward` adds into `g` (`g["W"] += ...`), whose entries stand beside those
-    of `p`: for a trainable parameter the *sum* of the samples' gradients, for a buffer (`trainable=False`)
-    `rows * new value`. Both are then right after any sum over shards: the mean gradient is g / weight, and the
-    buffer's next value is g / rows, the mean of what the shards would have made of it.
+    Arrays are batch-first and channels-last. The shapes in `out_shape` and `specs` exclude the batch axis.
+
+    Example:
+        >>> from dataclasses import dataclass
+        >>> from sparkdl import nn
+        >>> @dataclass(frozen=True)
+        ... class Square(nn.Layer):
+        ...     def out_shape(self, in_shape):
+        ...         return in_shape
+        ...
+        ...     def forward(self, p, x, ctx):
+        ...         return x * x, x
+        ...
+        ...     def backward(self, p, cache, dy, g, ctx):
+        ...         return 2 * cache * dy
+        >>> nn.check_layer(Square(), (3,))
     """
 
-    if not TYPE_CHECKING:  # which knows the arguments from the subclass
+    if not TYPE_CHECKING:  # type checkers should use the subclass's constructor signature
 
         def __new__(cls, *_: Any, **__: Any) -> Self:
-            """Errors: TypeError naming the methods that a class of one's own still lacks."""
+            """Raise TypeError listing any abstract methods that the subclass has not implemented."""
             check_complete(cls, Layer)
             return super().__new__(cls)
 
     @abstractmethod
     def out_shape(self, in_shape: Shape) -> Shape:
-        """Shape of one output sample. Raises ValueError with both shapes and a remedy where `in_shape` does not fit."""
+        """Return the shape of one output sample. Raise ValueError if `in_shape` is not supported."""
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        """Parameters by name; a container joins the names of its sublayers with "/"."""
+        """Declare the layer's parameters by name. Containers prefix the names with "sublayer/"."""
         return {}
 
     @abstractmethod
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
-        """x (N, *in_shape) -> (y (N, *out_shape), cache: exactly what backward needs)."""
+        """Compute the layer's output without modifying any parameter.
+
+        Args:
+            p: The parameters declared by `specs`, by name.
+            x: Input batch of shape (N, *in_shape).
+            ctx: Context of the pass.
+
+        Returns:
+            The output of shape (N, *out_shape), and a cache of the values that `backward` needs.
+        """
 
     @abstractmethod
     def backward(self, p: Params, cache: Any, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        """dy (N, *out_shape) -> dx (N, *in_shape); adds into g. Unless `ctx.dx`, it may return anything."""
+        """Accumulate the parameter gradients into `g` in place, and return the input gradient.
+
+        For a trainable parameter, add the sum of the per-sample gradients. For a buffer, add `N * new_value`. Training
+        sums both over all workers and then divides by the total sample weight or row count, respectively.
+
+        Args:
+            p: The parameters, by name.
+            cache: The cache that `forward` returned.
+            dy: Gradient of the output, of shape (N, *out_shape).
+            g: Gradient accumulators with the same names as `p`. Update them as `g["W"] += ...`.
+            ctx: Context of the pass.
+
+        Returns:
+            The gradient of shape (N, *in_shape). It is ignored if `ctx.dx` is False.
+        """
 
     def lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
-        """Parameters (V, ...) of which a pass needs the rows alone that entries of x name -> these entries of a sample.
+        """Map each embedding table of this layer to the positions in a flattened sample that index its rows.
 
-        Nothing else is made of such entries. None, unless the layer says so.
+        This enables sparse updates. The layer must use those positions only as indices. The default is no tables.
         """
         return {}
 
     def cost(self, in_shape: Shape) -> Cost:
-        """The cost of one sample's forward pass: one operation for each entry of y, unless the layer knows better."""
+        """Return the forward cost per sample. The default assumes one operation per output element."""
         return priced(self, in_shape, Cost(work=math.prod(self.out_shape(in_shape)), depth=1))
 
     def madds(self, in_shape: Shape) -> int:
-        """Multiply-adds of one sample's forward pass; element-wise work counts as none."""
+        """Return the multiply-adds per sample in the forward pass, excluding element-wise operations."""
         return self.cost(in_shape).madds
 
 
 def check_complete(cls: type, base: type, constants: tuple[str, ...] = ()) -> None:
-    """Raise TypeError where a subclass of base lacks abstract methods or class constants, saying which."""
+    """Raise TypeError if `cls` lacks abstract methods of `base` or any of the class attributes `constants`."""
     lacking = [f"{name} = ..." for name in constants if not hasattr(cls, name)]
     lacking += [
         f"def {name}({', '.join(inspect.signature(getattr(base, name)).parameters)})"
@@ -185,13 +235,12 @@ def check_complete(cls: type, base: type, constants: tuple[str, ...] = ()) -> No
     ]
     if lacking:
         raise InvalidTypeError(
-            f"{cls.__name__} lacks {', '.join(lacking)}: define {'it' if len(lacking) == 1 else 'them'} as "
-            f"help(sparkdl.nn.{base.__name__}) says."
+            f"{cls.__name__} lacks {', '.join(lacking)}. See help(sparkdl.nn.{base.__name__}) for the interface."
         )
 
 
 def priced(layer: Layer, in_shape: Shape, operations: Cost) -> Cost:
-    """The operations and the memory of a layer that reads x and its parameters, and writes y."""
+    """Add a layer's parameter count and memory traffic (input, parameters, output) to its arithmetic cost."""
     size = sum(math.prod(spec.shape) for spec in layer.specs(in_shape).values())
     moved = math.prod(in_shape) + size + math.prod(layer.out_shape(in_shape))
     return operations.then(Cost(moved=moved, parameters=size))
@@ -199,5 +248,10 @@ def priced(layer: Layer, in_shape: Shape, operations: Cost) -> Cost:
 
 @functools.cache
 def kind_of(cls: type) -> str:
-    """The name of a layer class in configurations and parameter names: `MaxPool2D` -> `max_pool2d`."""
-    return re.sub(r"(?<=[A-Za-z0-9])(?=[A-Z][a-z])", "_", cls.__name__).lower()
+    """Return a class's name as used in configurations and parameter paths: `MaxPool2D` gives "max_pool2d"."""
+    return to_snake_case(cls.__name__)
+
+
+def to_snake_case(name: str) -> str:
+    """Convert a class name to snake case, keeping acronyms whole: `LeakyReLU` becomes `leaky_relu`."""
+    return re.sub(r"(?<=[A-Za-z0-9])(?=[A-Z][a-z])", "_", name).lower()

@@ -10,6 +10,7 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import DTypeLike
 
 from sparkdl._typing import Array, Shape
 from sparkdl.compiled import enabled
@@ -25,15 +26,18 @@ from sparkdl.nn.losses.basic import Loss
 
 __all__ = ["Model", "Objective", "Sums"]
 
-Objective = Callable[[Array, Array, Array | None], tuple[float, float, Array]]  # called as a Loss
-CHUNK_ROWS = 1024  # rows a prediction holds in flight at once, fewer where
-CHUNK_BYTES = 32 << 20  # the input of one layer or, but for the first LEAST_ROWS, those of all layers take more:
-LEAST_ROWS = 8  # what one has written is then still in the cache when the next reads it
-NARROW = 4  # times as much may all layers take without AVX-512: fewer, larger products count for more there than caches
+Objective = Callable[[Array, Array, Array | None], tuple[float, float, Array]]  # the signature of Loss.__call__
+# Inference runs in chunks small enough that a layer's output is still in the CPU cache when the next layer reads it.
+CHUNK_ROWS = 1024
+CHUNK_BYTES = 32 << 20
+MIN_CHUNK_ROWS = 8
+NON_AVX512_FACTOR = (
+    4  # chunks may be this much larger without AVX-512, where large matrix products matter more than the cache
+)
 
 
 class Sums(NamedTuple):
-    """What one pass over a batch adds up to: loss (weighted sum), weight, rows. Divided only after the reduction."""
+    """Totals of one batch: weighted loss, sample weight and row count. Means are taken after summing over workers."""
 
     loss: float
     weight: float
@@ -42,10 +46,26 @@ class Sums(NamedTuple):
 
 @dataclass(frozen=True)
 class Model:
-    """`net` maps x (N, *in_shape) to outputs z; `loss` compares z with targets and links z to predictions.
+    """A network together with its loss and input shape.
 
-    All methods are pure functions of the flat parameter vector described by `layout`. Frozen parameters are
-    `constants` of the model and have no place in the vector (see `freeze`).
+    The model holds no trainable state. Its methods take a flat parameter vector, whose structure is `layout`.
+
+    Args:
+        net: The network, which maps inputs (N, *in_shape) to raw outputs such as logits.
+        loss: The training loss, which also converts raw outputs to predictions.
+        in_shape: Shape of one input sample.
+        constants: Frozen parameters, which are not part of the vector. See `freeze`.
+
+    Raises:
+        ValueError: If the network does not accept `in_shape` or its output does not suit the loss.
+
+    Example:
+        >>> import numpy as np
+        >>> from sparkdl import nn
+        >>> model = nn.Model(nn.Dense(3), nn.SoftmaxCrossEntropy(), (4,))
+        >>> params = model.init(np.random.default_rng(0))
+        >>> model.predict(params, np.zeros((2, 4))).shape
+        (2, 3)
     """
 
     net: Layer
@@ -54,7 +74,6 @@ class Model:
     constants: Constants | None = None
 
     def __post_init__(self) -> None:
-        """Raises ValueError where net, loss and in_shape do not fit each other."""
         if not isinstance(self.in_shape, Inputs):
             object.__setattr__(self, "in_shape", tuple(self.in_shape))
         self.loss.check(self.out_shape)
@@ -63,13 +82,13 @@ class Model:
             last = last.layers[-1]
         if self.loss.from_logits and isinstance(last, Softmax | Sigmoid):
             raise InvalidValueError(
-                f"{type(self.loss).__name__} takes logits and applies the link itself, but the net ends in {last}. "
-                f"Leave that layer out; predictions are probabilities all the same."
+                f"{type(self.loss).__name__} takes logits, but the net ends in {last}. "
+                "Remove that layer; predictions will still be probabilities."
             )
 
     @cached_property
     def layout(self) -> Layout:
-        """Names and places of the parameters."""
+        """The position and shape of each parameter in the flat vector."""
         return Layout(self.net.specs(self.in_shape), self.constants)
 
     @cached_property
@@ -78,45 +97,45 @@ class Model:
         return self.net.out_shape(self.in_shape)
 
     def with_rows(self, rows: Mapping[str, int]) -> Model:
-        """The same model, where these parameters have other numbers of rows: tables of which a part is at hand."""
+        """Return a copy whose embedding tables named in `rows` have the given row counts, for sparse updates."""
         model = copy.copy(self)
-        vars(model)["layout"] = self.layout.resized(rows)  # all else that the model knows of itself still holds
+        vars(model)["layout"] = self.layout.resized(rows)  # the other cached properties stay valid
         return model
 
-    def init(self, rng: np.random.Generator, dtype: Any = np.float32) -> Array:
-        """Fresh parameters (layout.size,)."""
+    def init(self, rng: np.random.Generator, dtype: DTypeLike = np.float32) -> Array:
+        """Return a randomly initialized flat parameter vector of shape (layout.size,)."""
         return self.layout.init(rng, dtype)
 
-    def rows_at_once(self, dtype: Any) -> int:
-        """Samples of this dtype that `outputs` takes at a time: 1024, fewer where they or their layers are large."""
-        most: int = CHUNK_BYTES // np.dtype(dtype).itemsize
-        factor = NARROW if enabled(dtype) and not wide() else 1
-        fit = max(LEAST_ROWS, factor * most // max(self._moved, 1))
-        return max(1, min(CHUNK_ROWS, fit, most // max(math.prod(self.in_shape), 1)))
+    def rows_at_once(self, dtype: DTypeLike) -> int:
+        """Return the inference chunk size for `dtype`: 1,024 rows, or fewer if activations are large."""
+        max_values: int = CHUNK_BYTES // np.dtype(dtype).itemsize
+        factor = NON_AVX512_FACTOR if enabled(dtype) and not wide() else 1
+        cached_rows = max(MIN_CHUNK_ROWS, factor * max_values // max(self._activation_traffic, 1))
+        return max(1, min(CHUNK_ROWS, cached_rows, max_values // max(math.prod(self.in_shape), 1)))
 
     @cached_property
-    def _moved(self) -> int:
-        """Numbers of one sample that the layers read and write."""
+    def _activation_traffic(self) -> int:
+        """Number of activation values that the layers read and write per sample."""
         cost = self.net.cost(self.in_shape)
         return cost.moved - cost.parameters
 
     def outputs(self, params: Array, x: Array) -> Array:
-        """x (N, *in_shape) -> z (N, *out_shape), in evaluation mode, a bounded number of rows at a time."""
+        """Compute raw outputs (N, *out_shape), such as logits, for x (N, *in_shape) in evaluation mode."""
         self._check_input(x)
         p, ctx = self.layout.tree(params), Ctx(keep=False)
         z = np.empty((len(x), *self.out_shape), params.dtype)
         step = self.rows_at_once(params.dtype)
-        for at in range(0, len(x), step):
-            rows = slice(at, at + step)
+        for start in range(0, len(x), step):
+            rows = slice(start, start + step)
             z[rows] = self.net.forward(p, self.taken(x[rows], params.dtype), ctx)[0]
         return z
 
-    def taken(self, x: Array, dtype: Any) -> Array:
-        """x as the net takes it: in the parameters' dtype, but for named parts, whose indices that might round."""
+    def taken(self, x: Array, dtype: DTypeLike) -> Array:
+        """Cast `x` to `dtype`. Tabular inputs are left unchanged, since a cast could round category indices."""
         return x if isinstance(self.in_shape, Inputs) else x.astype(dtype, copy=False)
 
     def predict(self, params: Array, x: Array) -> Array:
-        """x (N, *in_shape) -> predictions (N, ...): class probabilities for classification, values otherwise."""
+        """Return class probabilities or regression values for x (N, *in_shape)."""
         return self.loss.link(self.outputs(params, x))
 
     def accumulate(
@@ -130,12 +149,22 @@ class Model:
         objective: Objective | None = None,
         first: bool = False,
     ) -> tuple[Sums, Array]:
-        """Adds into grad (layout.size,) what `Layer.backward` defines for one batch; returns its sums and outputs z.
+        """Run a forward and a backward pass on one batch, adding the summed gradients to `grad` in place.
 
-        x (N, *in_shape); y (N, ...) as the loss takes it; w (N,) sample weights or None for ones; z (N, *out_shape).
-        `objective` stands in for the loss where training minimises another one than the model is judged by.
-        With `first`, grad is what this batch gives: what stood there does not count. Otherwise a batch of no rows
-        changes nothing. One of no rows goes the whole way where workers communicate within the pass.
+        An empty batch is skipped, unless layers communicate with other workers during the pass.
+
+        Args:
+            params: Flat parameter vector.
+            grad: Flat gradient vector of shape (layout.size,).
+            x: Inputs of shape (N, *in_shape).
+            y: Targets, in the format that the loss expects.
+            w: Sample weights of shape (N,), or None for equal weights.
+            ctx: Context of the pass.
+            objective: A function to minimize instead of the model's loss, as in distillation.
+            first: Whether to overwrite `grad` instead of adding to it.
+
+        Returns:
+            The batch totals, and the raw outputs of shape (N, *out_shape).
         """
         self._check_input(x)
         if len(x) == 0 and ctx.exchange.allreduce is None:
@@ -145,28 +174,36 @@ class Model:
         z, cache = self.forward(params, x, ctx)
         with ctx.span("loss"):
             loss, weight, dz = (objective or self.loss)(z, y, w)
-        self.backward(params, cache, dz, grad, replace(ctx, dx=False), first)  # nothing stands before the input
+        self.backward(params, cache, dz, grad, replace(ctx, dx=False), first)  # no input gradient is needed
         return Sums(loss, weight, len(x)), z
 
     def forward(self, params: Array, x: Array, ctx: Ctx) -> tuple[Array, Any]:
-        """x (N, *in_shape) -> outputs z (N, *out_shape), and what `backward` needs."""
+        """Return the raw outputs (N, *out_shape) for x (N, *in_shape), and the cache for `backward`."""
         self._check_input(x)
         return run_forward(self.net, self.layout.tree(params), self.taken(x, params.dtype), ctx)
 
     def backward(self, params: Array, cache: Any, dz: Array, grad: Array, ctx: Ctx, first: bool = False) -> Array:
-        """Adds the gradients of all parameters into grad (layout.size,), from dz, that of the outputs.
+        """Backpropagate `dz`, adding the parameter gradients to `grad` in place.
 
-        Returns the gradient of the input (N, *in_shape), which has no meaning unless ctx.dx asks for it. With `first`,
-        what stood in grad does not count.
+        Args:
+            params: Flat parameter vector.
+            cache: The cache that `forward` returned.
+            dz: Gradient of the raw outputs.
+            grad: Flat gradient vector of shape (layout.size,).
+            ctx: Context of the pass.
+            first: Whether to overwrite `grad` instead of adding to it.
+
+        Returns:
+            The input gradient of shape (N, *in_shape). It is undefined if `ctx.dx` is False.
         """
         g = Gradients(self.layout.tree(grad), fresh=first)
-        dz = dz.astype(params.dtype, copy=False)  # a loss of one's own may compute in the targets' float64
+        dz = dz.astype(params.dtype, copy=False)  # a custom loss may compute in the targets' float64
         dx = run_backward(self.net, self.layout.tree(params), cache, dz, g, ctx)
         zero_untouched(g)
         return dx
 
     def _check_input(self, x: Array) -> None:
-        # Said here for all nets, since some layers, such as Flatten, would take any shape.
+        # Checked here because some layers, such as Flatten, would take any shape.
         if x.shape[1:] != self.in_shape:
             expected = ", ".join(["N", *map(str, self.in_shape)])
             raise InvalidValueError(f"The model takes x of shape ({expected}); got {x.shape}. Reshape it?")

@@ -1,4 +1,4 @@
-"""Checks a layer of one's own against the contract of `Layer`, before anything is trained with it."""
+"""Numerical gradient checking for custom layers."""
 
 from __future__ import annotations
 
@@ -16,19 +16,25 @@ from sparkdl.nn.layout import Layout
 __all__ = ["check_layer"]
 
 ROWS = 4
-STEP, CLOSE = 1e-6, 1e-5  # of the difference quotients, and how near a gradient must come to them
+STEP, TOLERANCE = 1e-6, 1e-5  # finite-difference step and relative tolerance
 
 
 def check_layer(layer: Layer, in_shape: Shape, seed: int = 0) -> None:
-    """Compare what a layer says and computes with what its forward pass does, on random samples in float64.
+    """Check a layer's output shape and gradients against finite differences, on random float64 inputs.
 
-        nn.check_layer(Scale(), (8, 8, 3))
+    For the input and each parameter, it tests `<dy, (f(x + e v) - f(x - e v)) / 2e> = <dx, v>` in a random direction v.
 
-    Looked at: the shape of the outputs against `out_shape`; the gradient of the inputs, and that of each parameter,
-    against difference quotients along a random direction v: <dy, (f(x + e v) - f(x - e v)) / 2e> = <dx, v>.
-    in_shape: of a sample, without the batch axis. Layers that draw random numbers draw the same ones each time.
+    Args:
+        layer: The layer to check.
+        in_shape: Shape of one sample, without the batch axis.
+        seed: Random seed. Stochastic layers get the same random numbers in every evaluation.
 
-    Errors: ValueError that says what differs, and by how much.
+    Raises:
+        ValueError: If a shape or a gradient is wrong.
+
+    Example:
+        >>> from sparkdl import nn
+        >>> nn.check_layer(nn.Conv2D(4, 3), (8, 8, 3))
     """
     rng = np.random.default_rng(seed)
     layout = Layout(layer.specs(in_shape))
@@ -40,33 +46,35 @@ def check_layer(layer: Layer, in_shape: Shape, seed: int = 0) -> None:
         return layer.forward(layout.tree(vec), x, Ctx(train=True, rng=np.random.default_rng(seed)))
 
     y, cache = forward(vec, x.copy())
-    _same_shape("forward returns outputs", (ROWS, *layer.out_shape(in_shape)), y)
+    _check_shape("forward returns outputs", (ROWS, *layer.out_shape(in_shape)), y)
     g = np.zeros_like(vec)
     dy: Any = rng.standard_normal(y.shape)
     dx = layer.backward(layout.tree(vec), cache, dy.copy(), layout.tree(g), Ctx(train=True))
-    _same_shape("backward returns a dx", x.shape, dx)
+    _check_shape("backward returns a dx", x.shape, dx)
 
     v = rng.standard_normal(x.shape)
-    _same_slope("backward returns dx", np.vdot(dx, v), _slope(dy, lambda e: forward(vec, x + e * v)[0]))
-    for place in layout.trainable_segments:
+    _check_derivative(
+        "the input gradient dx", np.vdot(dx, v), _estimate_derivative(dy, lambda e: forward(vec, x + e * v)[0])
+    )
+    for segment in layout.trainable_segments:
         v = np.zeros_like(vec)
-        v[place.start : place.stop] = rng.standard_normal(place.stop - place.start)
-        slope = _slope(dy, functools.partial(lambda v, e: forward(vec + e * v, x)[0], v))
-        _same_slope(f'backward adds to g["{place.name}"] a gradient', np.vdot(g, v), slope)
+        v[segment.start : segment.stop] = rng.standard_normal(segment.stop - segment.start)
+        slope = _estimate_derivative(dy, functools.partial(lambda v, e: forward(vec + e * v, x)[0], v))
+        _check_derivative(f'g["{segment.name}"]', np.vdot(g, v), slope)
 
 
-def _slope(dy: Array, f: Callable[[float], Array]) -> float:
+def _estimate_derivative(dy: Array, f: Callable[[float], Array]) -> float:
     return float(np.vdot(dy, (f(STEP) - f(-STEP)) / (2 * STEP)))
 
 
-def _same_slope(what: str, given: Any, measured: float) -> None:
-    if not abs(given - measured) <= CLOSE * max(1.0, abs(measured)):
+def _check_derivative(subject: str, actual: Any, measured: float) -> None:
+    if not abs(actual - measured) <= TOLERANCE * max(1.0, abs(measured)):
         raise InvalidValueError(
-            f"{what} by which the outputs change by {given:.6g} along a random direction; they change by "
-            f"{measured:.6g}. The sum of the samples' gradients is wanted."
+            f"Gradient check failed for {subject}: backward gives a directional derivative of {actual:.6g}, but finite "
+            f"differences give {measured:.6g}. Note that parameter gradients must be summed over the batch."
         )
 
 
-def _same_shape(what: str, wanted: Shape, given: Any) -> None:
-    if np.shape(given) != wanted:
-        raise InvalidValueError(f"{what} of shape {np.shape(given)}; with {ROWS} samples it must be {wanted}.")
+def _check_shape(subject: str, expected: Shape, actual: Any) -> None:
+    if np.shape(actual) != expected:
+        raise InvalidValueError(f"{subject} of shape {np.shape(actual)}; with {ROWS} samples it must be {expected}.")

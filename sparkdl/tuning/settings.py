@@ -10,10 +10,10 @@ from typing import Any
 
 from sparkdl.api.training.presets import TabularRecipe, recipe_for
 from sparkdl.api.training.settings import UNNAMED, Build, FitSettings, loss_for, named
+from sparkdl.codec import Where
 from sparkdl.config import Config, ModelConfig, TrainingConfig, changed
 from sparkdl.config.changes import SECTIONS
-from sparkdl.config.choices import defaults
-from sparkdl.config.places import Where
+from sparkdl.config.choices import defaults, find_forms
 from sparkdl.config.settings import Settings, settings_of
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError
@@ -142,7 +142,7 @@ def _changed_model(model: Any, keys: Mapping[str, Any]) -> Any:
     """The network with other arguments, or another one."""
     if isinstance(model, ModelConfig):
         return changed("model", model, keys, PLACE)
-    if {"", "name", "layers"} & keys.keys():
+    if "" in keys or {"name", "layers"} & {*find_forms(keys)}:
         return changed("model", ModelConfig("mlp"), keys, PLACE)
     if isinstance(model, Layer) or not callable(model):
         raise ConfigError(

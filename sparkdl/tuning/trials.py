@@ -15,13 +15,14 @@ import numpy as np
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.resume import Start
 from sparkdl.backends import Slots
+from sparkdl.codec import NotSerializableError
 from sparkdl.config import SCHEMA, ModelConfig, TuneConfig
 from sparkdl.config.changes import SECTIONS
 from sparkdl.data import DataInfo, DataSpec, Placement
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.codec import encode
-from sparkdl.samplers import LAYERS_KEY, Evolution, SearchProblem, Trial, Values
+from sparkdl.samplers import Evolution, SearchProblem, Trial, Values
 from sparkdl.storage.tensors import unpack
 from sparkdl.strategies import Strategy, TreeAggregate, placement_for
 from sparkdl.train import History, Task
@@ -77,7 +78,7 @@ class Trials:
         objects, found = _objects(self.settings, self.as_given), dict[str, Any]()
         for key in self.tune.space.distributions:
             section, _, name = key.partition(".")
-            with suppress(KeyError, StopIteration):  # no such key, or a class that configurations do not know
+            with suppress(KeyError, NotSerializableError):  # the key is unset, or the class is custom
                 if section == "model":
                     found[key] = self.settings.arguments(self.as_given.info)[name]
                 elif not name:
@@ -134,7 +135,7 @@ class Trials:
         objects = _objects(found, self.task(values))
         for section in tables.keys() & {"optimizer", "schedule", "loss", "strategy"}:
             tables[section] = _said(section, objects[section], tables[section])
-        if isinstance(found.model, ModelConfig) and "model" in tables and LAYERS_KEY not in values:
+        if isinstance(found.model, ModelConfig) and "model" in tables and not found.model.layers:
             said = SCHEMA.dump(found.model, ModelConfig)
             tables["model"] = said | {k: v for k, v in tables["model"].items() if k and k not in said}
         recipe = self.settings.recipe

@@ -14,12 +14,12 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
-import tomllib
 
 import sparkdl
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, SparkdlError
 from sparkdl.train import Training
+from sparkdl.versions import tomllib
 from tests.conftest import DRAW
 from tests.support.reference import blobs, mlp
 

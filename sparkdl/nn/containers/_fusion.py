@@ -1,4 +1,4 @@
-"""Neighbours of a chain that take fewer passes over memory together; what they compute is what they would alone."""
+"""Fuse adjacent layers to save passes over memory, without changing their results."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ VIEWS = (Flatten, Reshape)  # y is x in another shape
 
 
 @dataclass(frozen=True)
-class _ReLUOfBatchNorm(Layer):
-    """y = max(norm(x), 0): a normalisation and the ReLU after it."""
+class _BatchNormReLU(Layer):
+    """Fused BatchNorm and ReLU."""
 
     norm: BatchNorm
 
@@ -41,7 +41,7 @@ class _ReLUOfBatchNorm(Layer):
 
 @dataclass(frozen=True)
 class _ReLUInPlace(Layer):
-    """y = max(x, 0), written over x."""
+    """ReLU that overwrites its input."""
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return in_shape
@@ -54,28 +54,28 @@ class _ReLUInPlace(Layer):
         return relu_grad(cache, dy)
 
 
-EXACT = (ReLU, _ReLUInPlace, MaxPool2D, *VIEWS)  # y has no numbers but those of x, and zeros
+EXACT = (ReLU, _ReLUInPlace, MaxPool2D, *VIEWS)  # outputs are input values or zeros, so nothing is rounded
 
 
 def chain(named: Sequence[tuple[str, Layer]], owners: tuple[type[Layer], ...] = OWNERS) -> list[tuple[str, Layer]]:
-    """The named layers of a chain, its fused neighbours in place of the first of them, under its name.
+    """Fuse adjacent layers. A fused layer keeps the name of the first layer that it replaces.
 
-    A ReLU before a maximum comes after it, where there is less to do: neither the result nor a gradient changes.
+    A ReLU before max pooling is moved after it, where it has fewer values to process.
     """
-    found: list[tuple[str, Layer]] = []
-    before: Layer | None = None  # the last layer but for views
-    for name, layer in _ordered(list(named)):
-        if isinstance(layer, ReLU) and isinstance(before, BatchNorm) and found[-1][1] is before:
-            found[-1] = found[-1][0], _ReLUOfBatchNorm(before)
+    fused: list[tuple[str, Layer]] = []
+    before: Layer | None = None  # the previous layer, ignoring reshapes
+    for name, layer in _move_relu_after_pooling(list(named)):
+        if isinstance(layer, ReLU) and isinstance(before, BatchNorm) and fused[-1][1] is before:
+            fused[-1] = fused[-1][0], _BatchNormReLU(before)
         elif isinstance(layer, ReLU) and isinstance(before, owners):
-            found.append((name, _ReLUInPlace()))
+            fused.append((name, _ReLUInPlace()))
         else:
-            found.append((name, layer))
+            fused.append((name, layer))
         before = before if isinstance(layer, VIEWS) else layer
-    return found
+    return fused
 
 
-def _ordered(named: list[tuple[str, Layer]]) -> list[tuple[str, Layer]]:
+def _move_relu_after_pooling(named: list[tuple[str, Layer]]) -> list[tuple[str, Layer]]:
     for i in range(1, len(named) - 1):
         before, layer, after = (part for _, part in named[i - 1 : i + 2])
         if isinstance(layer, ReLU) and isinstance(after, MaxPool2D) and not isinstance(before, BatchNorm):

@@ -1,4 +1,4 @@
-"""Less memory for more time: a block whose inside is computed again in the backward pass."""
+"""Activation checkpointing: recompute activations in the backward pass to save memory."""
 
 from __future__ import annotations
 
@@ -15,16 +15,18 @@ from sparkdl.nn.layer import Ctx, Grads, Layer, Params
 
 __all__ = ["Checkpointed"]
 
-Cache = tuple[Array, np.random.Generator | None]  # the input, and the source of randomness as it was before it
+Cache = tuple[Array, np.random.Generator | None]  # the input, and the generator's state before the forward pass
 
 
 @dataclass(frozen=True)
 class Checkpointed(Container):
-    """y = block(x). Of the forward pass only x is kept; backward runs it once more (Chen et al. 2016).
+    """Activation checkpointing: stores only a block's input and recomputes the rest during backward.
 
-    The second run draws the same random numbers, so dropout masks are the same, and reads the same parameters and
-    buffers, so the gradients are those of the block itself. n equal layers in blocks of sqrt(n) hold 2 sqrt(n) inputs
-    in place of n, for about a third more time.
+    The recomputation reuses the same random numbers, so gradients are unchanged. Splitting n equal layers into blocks
+    of sqrt(n) stores 2 sqrt(n) activations instead of n, for about a third more time (Chen et al. 2016).
+
+    Args:
+        block: The layer to recompute, usually a Sequential.
     """
 
     block: Layer
@@ -42,13 +44,13 @@ class Checkpointed(Container):
         return self.block.out_shape(in_shape)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Cache]:
-        before = copy.deepcopy(ctx.rng)
+        saved_rng = copy.deepcopy(ctx.rng)
         y, _ = run_forward(self.block, p.get("block", {}), x, replace(ctx.child("block"), keep=False))
-        return y, (x, before)
+        return y, (x, saved_rng)
 
     def backward(self, p: Params, cache: Cache, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        x, before = cache
+        x, saved_rng = cache
         inner = ctx.child("block", ctx.dx)
-        again = replace(inner, rng=copy.deepcopy(before), keep=True)  # the cache stays fit for another backward pass
-        _, kept = run_forward(self.block, p.get("block", {}), x, again)
-        return run_backward(self.block, p.get("block", {}), kept, dy, g.get("block", {}), inner)
+        replay = replace(inner, rng=copy.deepcopy(saved_rng), keep=True)  # copied so that the cache is reusable
+        _, block_cache = run_forward(self.block, p.get("block", {}), x, replay)
+        return run_backward(self.block, p.get("block", {}), block_cache, dy, g.get("block", {}), inner)

@@ -1,7 +1,4 @@
-"""Networks that are no chain: several inputs and outputs, branches that meet again, layers used more than once.
-
-How several arrays (N, ...) become one, and how its gradient goes back to each of them.
-"""
+"""Networks as directed acyclic graphs, with multiple inputs and outputs, merges and shared layers."""
 
 from __future__ import annotations
 
@@ -26,12 +23,12 @@ __all__ = ["MERGES", "Graph", "Merge", "Node", "merge", "merge_cost", "merge_gra
 
 
 Merge = Literal["concat", "append", "add", "subtract", "multiply", "divide", "matmul", "select"]
-JOINED = {"concat": -1, "append": 1}  # along this axis of x (N, ...)
+CONCAT_AXES = {"concat": -1, "append": 1}  # along this axis of x (N, ...)
 MERGES: tuple[str, ...] = get_args(Merge)
 
 
 def merged_shape(how: str, shapes: Sequence[Shape]) -> Shape:
-    """The shape of a merged sample. Raises ValueError where the shapes do not go together."""
+    """Return the sample shape after a merge. Raise ValueError if the input shapes are incompatible."""
     if len(shapes) == 1:
         return shapes[0]
     shown = ", ".join(str(tuple(s)) for s in shapes)
@@ -39,7 +36,7 @@ def merged_shape(how: str, shapes: Sequence[Shape]) -> Shape:
         a, b = shapes[0], shapes[-1]
         if len(shapes) != 2 or min(len(a), len(b)) < 2 or a[:-2] != b[:-2] or a[-1] != b[-2]:
             raise InvalidValueError(
-                f'"matmul" takes two values (..., R, K) and (..., K, C), equal in front; got {shown}.'
+                f'"matmul" takes two values (..., R, K) and (..., K, C) with equal leading axes; got {shown}.'
             )
         return (*a[:-1], b[-1])
     if how == "concat":
@@ -53,30 +50,26 @@ def merged_shape(how: str, shapes: Sequence[Shape]) -> Shape:
     if how == "select" and len(shapes) != 3:
         raise InvalidValueError(f'"select" takes a condition and two values; got {shown}.')
     if len({tuple(s) for s in shapes}) > 1:
-        raise InvalidValueError(f'"{how}" works entry by entry, so the shapes must agree; got {shown}.')
+        raise InvalidValueError(f'"{how}" is element-wise, so the shapes must agree; got {shown}.')
     return shapes[0]
 
 
 def merge_cost(how: str, shapes: Sequence[Shape]) -> Cost:
-    """The cost of one merged sample; a single value is passed on for nothing."""
+    """Return the per-sample cost of a merge. A single input costs nothing."""
     n, k = math.prod(merged_shape(how, shapes)), len(shapes)
     if k == 1:
         return Cost()
     if how == "matmul":
         return sums_of_products(n, shapes[0][-1], bias=False).then(Cost(moved=sum(map(math.prod, shapes)) + n))
-    return Cost(moved=2 * n) if how in JOINED else Cost(work=(k - 1) * n, depth=tree(k), moved=(k + 1) * n)
+    return Cost(moved=2 * n) if how in CONCAT_AXES else Cost(work=(k - 1) * n, depth=tree(k), moved=(k + 1) * n)
 
 
 def merge(how: str, xs: Sequence[Array]) -> tuple[Array, Any]:
-    """y and what `merge_grad` needs.
-
-    y is joined, summed, the first less all others, multiplied, the first divided by all others, the product of
-    matrices, or the second where the first is not 0, else the third.
-    """
+    """Merge arrays with the operation `how` (see `Node`). Return the result and the cache for `merge_grad`."""
     if len(xs) == 1:
         return xs[0], 1
-    if how in JOINED:
-        return np.concatenate(xs, axis=JOINED[how]), [x.shape[JOINED[how]] for x in xs]
+    if how in CONCAT_AXES:
+        return np.concatenate(xs, axis=CONCAT_AXES[how]), [x.shape[CONCAT_AXES[how]] for x in xs]
     if how == "matmul":
         return xs[0] @ xs[1], list(xs)
     if how == "select":
@@ -89,11 +82,11 @@ def merge(how: str, xs: Sequence[Array]) -> tuple[Array, Any]:
 
 
 def merge_grad(how: str, cache: Any, dy: Array) -> list[Array]:
-    """The gradient of each of what was merged."""
+    """Return the gradient of each input of a merge."""
     if isinstance(cache, int) and cache == 1:
         return [dy]
-    if how in JOINED:
-        return np.split(dy, np.cumsum(cache[:-1]), axis=JOINED[how])
+    if how in CONCAT_AXES:
+        return np.split(dy, np.cumsum(cache[:-1]), axis=CONCAT_AXES[how])
     if how == "multiply":
         return [dy * math.prod(x for j, x in enumerate(cache) if j != i) for i in range(len(cache))]
     if how == "matmul":
@@ -106,7 +99,7 @@ def merge_grad(how: str, cache: Any, dy: Array) -> list[Array]:
     return [dy if how == "add" or i == 0 else -dy for i in range(cache)]
 
 
-WHOLE = "input"  # the name of the one input that is not declared
+DEFAULT_INPUT = "input"  # the input's name in a graph that declares no inputs
 Values = dict[str, Array]
 
 
@@ -118,13 +111,16 @@ class _Cache(NamedTuple):
 
 @dataclass(frozen=True)
 class Node:
-    """One value of a graph: `name` = layer(merge(`inputs`)).
+    """One step of a Graph, which computes `layer(merge(inputs))`.
 
-    `inputs` names an input of the graph or an earlier node, or several that are merged as `merge` says: "concat" along
-    the last axis, "append" along the first (sequences, one after the other), "add", "subtract" (from the first),
-    "multiply", "divide" (the first), "matmul", a product of two stacks of matrices, or "select", of three: entries of
-    the second where the first is not 0, else of the third. Without a layer the merged value is the node's.
-    `shares` names an earlier node in place of a layer: its layer and parameters are used here too.
+    Args:
+        name: Name of the result, and prefix of the layer's parameters. It must not contain "/".
+        inputs: Names of graph inputs or earlier nodes.
+        layer: The layer to apply. None only merges the inputs.
+        merge: How to combine several inputs: "concat" along the last axis, "append" along the first sample axis,
+            element-wise "add", "subtract", "multiply" or "divide" from left to right, batched "matmul" of two inputs,
+            or "select", which is `where(a != 0, b, c)`.
+        shares: Name of an earlier node whose layer and parameters are reused instead of `layer`.
     """
 
     name: str
@@ -135,7 +131,7 @@ class Node:
 
     def __post_init__(self) -> None:
         if not isinstance(self.name, str) or not self.name or "/" in self.name:
-            raise InvalidValueError(f"Node(name={self.name!r}): a name is a text without a slash.")
+            raise InvalidValueError(f"Node(name={self.name!r}): name must be a non-empty string without a slash.")
         object.__setattr__(self, "inputs", (self.inputs,) if isinstance(self.inputs, str) else tuple(self.inputs))
         check_choice("Node", "merge", self.merge, MERGES)
         if not self.inputs:
@@ -148,14 +144,23 @@ class Node:
 
 @dataclass(frozen=True)
 class Graph(Container):
-    """A directed acyclic graph of layers, its nodes in an order in which each comes after what it reads.
+    """A network defined as a directed acyclic graph of layers.
 
-    Without `inputs` the samples are the one input, named "input". Declared inputs share one record: x (N, S) holds
-    them one after the other, each flattened, so that data with several columns need nothing of their own. One output
-    is y as it is; several are flattened and joined, y (N, S'), which `Joint` takes apart again for a loss each.
+    A shared layer's gradients are summed over its uses, and its buffers are averaged.
 
-    Parameters of a node are named after it; those of a shared layer after the node that has it, once. Their gradients
-    add up over the uses, and a buffer becomes the mean of what each use makes of it.
+    Args:
+        nodes: The nodes in topological order.
+        outputs: Names of the output nodes. Several outputs are flattened and concatenated; the `Joint` loss splits them
+            again.
+        inputs: Named inputs, stored flattened and concatenated in x (N, S). By default there is one input, named
+            "input".
+
+    Example:
+        >>> from sparkdl import nn
+        >>> gate = nn.Node("gate", "input", nn.Sigmoid())
+        >>> out = nn.Node("out", ["input", "gate"], nn.Dense(2), merge="multiply")
+        >>> nn.Graph([gate, out], "out").out_shape((8,))
+        (2,)
     """
 
     nodes: Sequence[Node]
@@ -167,40 +172,40 @@ class Graph(Container):
         object.__setattr__(self, "inputs", tuple(self.inputs))
         object.__setattr__(self, "outputs", (self.outputs,) if isinstance(self.outputs, str) else tuple(self.outputs))
         names = self._input_names() + [node.name for node in self.nodes]
-        twice = [name for name, n in Counter(names).items() if n > 1]
-        if twice or not self.nodes or not self.outputs:
-            fault = f"{twice[0]!r} names two values" if twice else "needs nodes and outputs"
+        duplicates = [name for name, n in Counter(names).items() if n > 1]
+        if duplicates or not self.nodes or not self.outputs:
+            fault = f"the name {duplicates[0]!r} is used twice" if duplicates else "needs nodes and outputs"
             raise InvalidValueError(f"Graph: {fault}.")
         known, layers = dict.fromkeys(self._input_names()), dict[str, None]()  # sets that keep their order
         for node in self.nodes:
-            _find(node.inputs, known, f"Node {node.name!r} reads")
+            _check_defined(node.inputs, known, f"Node {node.name!r} reads")
             if node.shares is not None:
-                _find([node.shares], layers, f"Node {node.name!r} shares the layer of")
+                _check_defined([node.shares], layers, f"Node {node.name!r} shares the layer of")
             if node.layer is not None:
                 layers[node.name] = None
             known[node.name] = None
-        _find(self.outputs, known, "Graph gives out")
+        _check_defined(self.outputs, known, "Graph outputs")
         used = {name for node in self.nodes for name in node.inputs} | set(self.outputs)
-        idle = [node.name for node in self.nodes if node.name not in used]
-        if idle:
-            raise InvalidValueError(f"Graph: nothing reads node {idle[0]!r}. Make it an output, or leave it out.")
+        unused = [node.name for node in self.nodes if node.name not in used]
+        if unused:
+            raise InvalidValueError(f"Graph: nothing reads node {unused[0]!r}. Make it an output, or remove it.")
 
     def children(self, in_shape: Shape) -> Iterator[Child]:
-        """One for each use of a layer; uses of a shared layer go by one name."""
-        shapes = self._shapes(in_shape)
+        """Yield one child per use of a layer. All uses of a shared layer have the same name."""
+        shapes = self._infer_shapes(in_shape)
         layers = self._layers()
         for node in self.nodes:
-            if owner := _owner(node):
+            if owner := _find_owner(node):
                 yield Child(owner, layers[owner], merged_shape(node.merge, [shapes[name] for name in node.inputs]))
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        shapes = self._shapes(in_shape)
+        shapes = self._infer_shapes(in_shape)
         outs = [shapes[name] for name in self.outputs]
         return outs[0] if len(outs) == 1 else (sum(map(math.prod, outs)),)
 
     def own_cost(self, in_shape: Shape) -> Cost:
-        """What merging takes; its depth is part of that of the paths."""
-        shapes, total = self._shapes(in_shape), Cost()
+        """Return the cost of the merges. Their depth is counted in `cost`, along each path."""
+        shapes, total = self._infer_shapes(in_shape), Cost()
         for node in self.nodes:
             total = total.beside(merge_cost(node.merge, [shapes[name] for name in node.inputs]))
         if len(self.outputs) > 1:
@@ -208,13 +213,13 @@ class Graph(Container):
         return replace(total, depth=0)
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Nodes as soon as what they read is there; parameters that are shared count once."""
-        shapes, layers, total = self._shapes(in_shape), self._layers(), self.own_cost(in_shape)
+        """Return the total cost, with the depth of the longest path. Shared parameters count once."""
+        shapes, layers, total = self._infer_shapes(in_shape), self._layers(), self.own_cost(in_shape)
         depths = dict.fromkeys(self._input_names(), 0)
         for node in self.nodes:
             inputs = [shapes[name] for name in node.inputs]
             depths[node.name] = max(depths[name] for name in node.inputs) + merge_cost(node.merge, inputs).depth
-            if owner := _owner(node):
+            if owner := _find_owner(node):
                 cost = layers[owner].cost(merged_shape(node.merge, inputs))
                 depths[node.name] += cost.depth
                 total = total.beside(replace(cost, parameters=cost.parameters * (owner == node.name)))
@@ -223,70 +228,74 @@ class Graph(Container):
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _Cache]:
         values, cache, layers = self.split(x), _Cache({}, {}, {}), self._layers()
         cache.shapes.update((name, v.shape) for name, v in values.items())
-        left = Counter(name for node in self.nodes for name in node.inputs) + Counter(self.outputs)
+        remaining_uses = Counter(name for node in self.nodes for name in node.inputs) + Counter(self.outputs)
         for node in self.nodes:
             y, cache.merges[node.name] = merge(node.merge, [values[name] for name in node.inputs])
-            if owner := _owner(node):
+            if owner := _find_owner(node):
                 y, cache.layers[node.name] = run_forward(layers[owner], p.get(owner, {}), y, ctx.child(owner))
             values[node.name], cache.shapes[node.name] = y, y.shape
-            left.subtract(node.inputs)
+            remaining_uses.subtract(node.inputs)
             for name in node.inputs:
-                if not left[name]:
-                    values.pop(name, None)  # nobody reads it any more
+                if not remaining_uses[name]:
+                    values.pop(name, None)  # free it after its last use
         outs = [values[name] for name in self.outputs]
-        return outs[0] if len(outs) == 1 else np.concatenate([_flat(y) for y in outs], axis=1), cache
+        return outs[0] if len(outs) == 1 else np.concatenate([_flatten(y) for y in outs], axis=1), cache
 
     def backward(self, p: Params, cache: _Cache, dy: Array, g: Grads, ctx: Ctx) -> Array:
         d, layers = self._split_outputs(cache.shapes, dy), self._layers()
         grads = _SharedBuffers(self, cache.shapes, g)
-        asked = self._asked(g, ctx.dx)
-        uses = Counter(_owner(node) for node in self.nodes)
+        needs_grad = self._find_needed_grads(g, ctx.dx)
+        uses = Counter(_find_owner(node) for node in self.nodes)
         for node in reversed(self.nodes):
-            if not asked[node.name]:
+            if not needs_grad[node.name]:
                 continue
-            dnode, below = d.pop(node.name), any(asked[name] for name in node.inputs)
-            if owner := _owner(node):
-                inner, params = ctx.child(owner, below), p.get(owner, {})
+            dnode, needs_dx = d.pop(node.name), any(needs_grad[name] for name in node.inputs)
+            if owner := _find_owner(node):
+                inner, params = ctx.child(owner, needs_dx), p.get(owner, {})
                 uses[owner] -= 1
                 if uses[owner]:  # more is to be added to the gradients of a shared layer
                     inner = replace(inner, exchange=replace(inner.exchange, ready=None))
-                dnode = run_backward(layers[owner], params, cache.layers[node.name], dnode, grads.of(owner), inner)
-            if below:
+                dnode = run_backward(
+                    layers[owner], params, cache.layers[node.name], dnode, grads.get_grads(owner), inner
+                )
+            if needs_dx:
                 parts = merge_grad(node.merge, cache.merges[node.name], dnode)
                 for name, part in zip(node.inputs, parts, strict=True):
                     _add(d, name, part)
-        grads.settle()
+        grads.flush()
         if not ctx.dx:
             return dy
         dxs = [d[name] if name in d else np.zeros(cache.shapes[name], dy.dtype) for name in self._input_names()]
-        return np.concatenate([_flat(dx) for dx in dxs], axis=1) if self.inputs else dxs[0]
+        return np.concatenate([_flatten(dx) for dx in dxs], axis=1) if self.inputs else dxs[0]
 
-    def _asked(self, g: Grads, dx: bool) -> dict[str, bool]:
-        """Of which values the gradient is wanted: of the inputs' if dx is, and wherever something learns before."""
-        asked = dict.fromkeys(self._input_names(), dx)
+    def _find_needed_grads(self, g: Grads, dx: bool) -> dict[str, bool]:
+        """Return whether each value needs a gradient, for the graph's input or for a trainable layer upstream."""
+        needs_grad = dict.fromkeys(self._input_names(), dx)
         for node in self.nodes:
-            asked[node.name] = wanted(g.get(_owner(node) or "", {})) or any(asked[name] for name in node.inputs)
-        return asked
+            needs_grad[node.name] = wanted(g.get(_find_owner(node) or "", {})) or any(
+                needs_grad[name] for name in node.inputs
+            )
+        return needs_grad
 
     def _input_names(self) -> list[str]:
-        return [i.name for i in self.inputs] or [WHOLE]
+        return [i.name for i in self.inputs] or [DEFAULT_INPUT]
 
     def _layers(self) -> dict[str, Layer]:
         return {node.name: node.layer for node in self.nodes if node.layer is not None}
 
-    def _shapes(self, in_shape: Shape) -> dict[str, Shape]:
-        """The shape of every value. Raises ValueError where two do not go together."""
+    def _infer_shapes(self, in_shape: Shape) -> dict[str, Shape]:
+        """Infer the sample shape of every input and node. Raise ValueError on a mismatch."""
         size = sum(math.prod(i.shape) for i in self.inputs)
         if self.inputs and tuple(in_shape) != (size,):
             raise InvalidValueError(
                 f"Graph: its inputs take samples of shape ({size},); got {tuple(in_shape)}. Flatten them?"
             )
-        shapes: dict[str, Shape] = {i.name: i.shape for i in self.inputs} or {WHOLE: in_shape}
+        shapes: dict[str, Shape] = {i.name: i.shape for i in self.inputs} or {DEFAULT_INPUT: in_shape}
         layers, specs = self._layers(), dict[str, Any]()
         for node in self.nodes:
             try:
                 shape = merged_shape(node.merge, [shapes[name] for name in node.inputs])
-                if owner := _owner(node):
+                if owner := _find_owner(node):
                     own = {name: tuple(spec.shape) for name, spec in layers[owner].specs(shape).items()}
                     if specs.setdefault(owner, own) != own:
                         raise InvalidValueError(
@@ -299,9 +308,9 @@ class Graph(Container):
         return shapes
 
     def split(self, x: Array) -> Values:
-        """x (N, ...) -> its parts by the names of the inputs."""
+        """Split a batch into the graph's named inputs."""
         if not self.inputs:
-            return {WHOLE: x}
+            return {DEFAULT_INPUT: x}
         ends = np.cumsum([math.prod(i.shape) for i in self.inputs])
         if x.shape[1:] != (ends[-1],):
             raise InvalidValueError(f"Graph: its inputs take x of shape (N, {ends[-1]}); got {x.shape}. Flatten it?")
@@ -309,7 +318,7 @@ class Graph(Container):
         return {i.name: part.reshape(len(x), *i.shape) for i, part in zip(self.inputs, parts, strict=True)}
 
     def _split_outputs(self, shapes: Mapping[str, Shape], dy: Array) -> Values:
-        """dy by the names of the outputs."""
+        """Split the output gradient into one array per output node."""
         d: Values = {}
         widths = [math.prod(shapes[name][1:]) for name in self.outputs]
         parts = [dy] if len(widths) == 1 else np.split(dy, np.cumsum(widths[:-1]), axis=1)
@@ -319,34 +328,34 @@ class Graph(Container):
 
 
 class _SharedBuffers:
-    """Gradients by node; buffers of shared layers are gathered aside, since each use adds rows * its new value."""
+    """Gradient accumulators by node, which average the buffer updates of a shared layer over its uses."""
 
     def __init__(self, graph: Graph, shapes: Mapping[str, Shape], g: Grads) -> None:
-        uses = Counter(owner for node in graph.nodes if (owner := _owner(node)))
+        uses = Counter(owner for node in graph.nodes if (owner := _find_owner(node)))
         layers, first = graph._layers(), {node.name: node for node in graph.nodes}
-        self.g, self.aside = g, dict[str, Grads]()
+        self.g, self.redirected = g, dict[str, Grads]()
         self.moved: list[tuple[Array, Array, int]] = []
         for owner in (name for name, n in uses.items() if n > 1):
             node = first[owner]
             shape = merged_shape(node.merge, [shapes[name][1:] for name in node.inputs])
             buffers = {name for name, spec in layers[owner].specs(shape).items() if not spec.trainable}
             if buffers:
-                self.aside[owner] = self._without(g[owner], buffers, uses[owner], "")
+                self.redirected[owner] = self._redirect_buffers(g[owner], buffers, uses[owner], "")
 
-    def of(self, owner: str) -> Grads:
-        """Where a use of the owner's layer adds its gradients."""
-        return self.aside[owner] if owner in self.aside else self.g.get(owner, {})
+    def get_grads(self, owner: str) -> Grads:
+        """Return the gradient accumulators for the layer of the node `owner`."""
+        return self.redirected[owner] if owner in self.redirected else self.g.get(owner, {})
 
-    def settle(self) -> None:
-        """Add the means over the uses to the buffers' own entries, in place."""
+    def flush(self) -> None:
+        """Add the averaged buffer updates to the real accumulators, in place."""
         for target, total, uses in self.moved:
             target += total / uses
 
-    def _without(self, g: Grads, buffers: set[str], uses: int, path: str) -> Grads:
+    def _redirect_buffers(self, g: Grads, buffers: set[str], uses: int, path: str) -> Grads:
         tree: dict[str, Any] = {}
         for key, value in g.items():
             if isinstance(value, MutableMapping):
-                tree[key] = self._without(value, buffers, uses, f"{path}{key}/")
+                tree[key] = self._redirect_buffers(value, buffers, uses, f"{path}{key}/")
             elif path + key in buffers:
                 tree[key] = np.zeros_like(value)
                 self.moved.append((value, tree[key], uses))
@@ -355,22 +364,22 @@ class _SharedBuffers:
         return tree
 
 
-def _owner(node: Node) -> str | None:
-    """The node whose layer this one applies, itself or another; None where it only merges."""
+def _find_owner(node: Node) -> str | None:
+    """Return the name of the node that owns this node's layer, or None if this node only merges."""
     return node.name if node.layer is not None else node.shares
 
 
-def _find(names: Sequence[str], known: Collection[str], what: str) -> None:
+def _check_defined(names: Sequence[str], known: Collection[str], what: str) -> None:
     for name in names:
         if name not in known:
             raise InvalidValueError(
-                f"{what} {name!r}, which is not there yet; known so far: {', '.join(known) or 'none'}."
+                f"{what} {name!r}, which is not defined earlier; available names: {', '.join(known) or 'none'}."
             )
 
 
 def _add(d: Values, name: str, part: Array) -> None:
-    d[name] = d[name] + part if name in d else part  # not in place: part may be a view of what others hold
+    d[name] = d[name] + part if name in d else part  # not in place: part may be a view of another gradient
 
 
-def _flat(y: Array) -> Array:
+def _flatten(y: Array) -> Array:
     return y.reshape(len(y), math.prod(y.shape[1:]))

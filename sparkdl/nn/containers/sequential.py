@@ -1,7 +1,6 @@
-"""Layers made of layers: in a row, side by side and summed, side by side and joined. They nest at will.
+"""The Sequential, Residual and Concat containers.
 
-A container times nothing itself; `run_forward` and `run_backward` time its leaves by their full path, so that the
-times of a profile add up.
+Only leaf layers are timed, by `run_forward` and `run_backward`, so that the times in a profile add up.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ __all__ = [
 
 
 class Child(NamedTuple):
-    """A sublayer: its name within its container, and the shape of the samples that reach it."""
+    """A sublayer, with its name inside the container and its input shape."""
 
     name: str
     layer: Layer
@@ -46,11 +45,11 @@ class Child(NamedTuple):
 
 
 class Container(Layer):
-    """A layer made of others. Parameter `W` of the child `dense_0` is named `dense_0/W`."""
+    """Base class for layers with sublayers. The parameter `W` of the child `dense_0` is named `dense_0/W`."""
 
     @abstractmethod
     def children(self, in_shape: Shape) -> Iterator[Child]:
-        """The sublayers in the order of their forward passes."""
+        """Yield the sublayers in forward order."""
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
         return {
@@ -60,11 +59,11 @@ class Container(Layer):
         }
 
     def own_cost(self, in_shape: Shape) -> Cost:
-        """The cost of what the container does besides its sublayers."""
+        """Return the container's own cost, excluding its sublayers."""
         return Cost()
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Sublayers one after the other, and what the container adds."""
+        """Return the cost of running the sublayers in sequence, plus the container's own cost."""
         total = Cost()
         for _, layer, shape in self.children(in_shape):
             total = total.then(layer.cost(shape))
@@ -72,7 +71,7 @@ class Container(Layer):
 
 
 def run_forward(layer: Layer, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
-    """`layer.forward`; a leaf's time is kept as `forward/path`."""
+    """Call `layer.forward`, timing leaf layers if profiling is on."""
     if ctx.clock is None or isinstance(layer, Container):
         return layer.forward(p, x, ctx)
     with ctx.span("forward"):
@@ -80,7 +79,7 @@ def run_forward(layer: Layer, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any
 
 
 def run_backward(layer: Layer, p: Params, cache: Any, dy: Array, g: Grads, ctx: Ctx) -> Array:
-    """`layer.backward`; a leaf's time is kept as `backward/path`, and its gradients are reported as complete."""
+    """Call `layer.backward`. For a leaf layer, also time it and report its gradients as ready."""
     if isinstance(layer, Container):
         return layer.backward(p, cache, dy, g, ctx)
     with ctx.span("backward"):
@@ -92,25 +91,25 @@ def run_backward(layer: Layer, p: Params, cache: Any, dy: Array, g: Grads, ctx: 
 
 
 class Chain:
-    """Layers in a row as they are computed: neighbours that go together are fused. named: they, by their names."""
+    """The executable form of a sequence of (name, layer) pairs, with adjacent layers fused where possible."""
 
     def __init__(self, named: Sequence[tuple[str, Layer]]) -> None:
         self.named = chain(named, (*OWNERS, Residual))
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, list[Any]]:
-        """As `Layer.forward`."""
+        """Run the layers in order. Return the output and each layer's cache."""
         caches = list[Any]()
         for name, layer in self.named:
             x, cache = run_forward(layer, p.get(name, {}), x, ctx.child(name))
             if ctx.keep:
                 caches.append(cache)
-            del cache  # and with it the layer's input, which would take room beside that of the next
+            del cache  # frees this layer's input before the next layer runs
         return x, caches
 
     def backward(self, p: Params, cache: list[Any], dy: Array, g: Grads, ctx: Ctx) -> Array:
-        """As `Layer.backward`."""
+        """Run the backward passes in reverse order, accumulating into `g`. Return the input gradient."""
         named = self.named
-        # Where nobody wants dx, the pass ends at the first layer that learns something, and that one skips its own.
+        # If dx is not needed, stop at the first trainable layer and skip its input gradient too.
         first = 0 if ctx.dx else next((i for i, (name, _) in enumerate(named) if wanted(g.get(name, {}))), len(named))
         for i in reversed(range(first, len(named))):
             name, layer = named[i]
@@ -121,14 +120,26 @@ class Chain:
 
 @dataclass(frozen=True)
 class Sequential(Container):
-    """y = f_n(... f_1(x)). The i-th layer is named by its kind and place: `conv2d_0`, `relu_1`. No layers: y = x."""
+    """Applies layers one after another.
+
+    Sublayers are named by kind and position, such as `conv2d_0` and `relu_1`.
+
+    Args:
+        layers: A list of layers. An empty list is the identity.
+
+    Example:
+        >>> from sparkdl import nn
+        >>> net = nn.Sequential([nn.Dense(16), nn.ReLU(), nn.Dense(2)])
+        >>> list(net.specs((4,)))
+        ['dense_0/W', 'dense_0/b', 'dense_2/W', 'dense_2/b']
+    """
 
     layers: Sequence[Layer]
 
     if not TYPE_CHECKING:
 
         def __new__(cls, *layers: Any, **named: Any) -> Self:
-            """Errors: TypeError for layers that are not in a list."""
+            """Raise TypeError if the layers are passed as separate arguments, as in PyTorch."""
             if len(layers) > 1:
                 raise InvalidTypeError(
                     "Sequential takes its layers as one list: Sequential([Dense(16), ReLU(), Dense(1)])."
@@ -136,7 +147,7 @@ class Sequential(Container):
             return super().__new__(cls)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "layers", _checked(self, self.layers))
+        object.__setattr__(self, "layers", _validate_layers(self, self.layers))
 
     def children(self, in_shape: Shape) -> Iterator[Child]:
         shape = in_shape
@@ -158,22 +169,27 @@ class Sequential(Container):
 
     @cached_property
     def chain(self) -> Chain:
-        """The layers as they are computed."""
+        """The layers in executable form, after fusion."""
         return Chain(named_layers(self.layers))
 
 
 @dataclass(frozen=True)
 class Residual(Container):
-    """y = body(x) + shortcut(x); without a shortcut, y = body(x) + x (He et al. 2016)."""
+    """Residual connection: `y = body(x) + shortcut(x)` (He et al. 2016).
+
+    Args:
+        body: The residual branch.
+        shortcut: A projection to the body's output shape. None is the identity.
+    """
 
     body: Layer
     shortcut: Layer | None = None
 
     def __post_init__(self) -> None:
-        _checked(self, [layer for _, layer in self._parts()])
+        _validate_layers(self, [layer for _, layer in self._list_branches()])
 
     def children(self, in_shape: Shape) -> Iterator[Child]:
-        for name, layer in self._parts():
+        for name, layer in self._list_branches():
             yield Child(name, layer, in_shape)
 
     def out_shape(self, in_shape: Shape) -> Shape:
@@ -188,14 +204,16 @@ class Residual(Container):
         return body
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, list[Any]]:
-        ys, caches = zip(*(run_forward(f, p.get(k, {}), x, ctx.child(k)) for k, f in self._parts()), strict=True)
+        ys, caches = zip(
+            *(run_forward(f, p.get(k, {}), x, ctx.child(k)) for k, f in self._list_branches()), strict=True
+        )
         other = x if self.shortcut is None else ys[1]
-        return np.add(ys[0], other, out=ys[0] if _owns(self.body) else None), list(caches)
+        return np.add(ys[0], other, out=ys[0] if _owns_output(self.body) else None), list(caches)
 
     def backward(self, p: Params, cache: list[Any], dy: Array, g: Grads, ctx: Ctx) -> Array:
         dxs = [
             run_backward(f, p.get(k, {}), c, dy, g.get(k, {}), ctx.child(k, ctx.dx))
-            for (k, f), c in zip(self._parts(), cache, strict=True)
+            for (k, f), c in zip(self._list_branches(), cache, strict=True)
         ]
         if not ctx.dx:
             return dy
@@ -206,20 +224,24 @@ class Residual(Container):
         return Cost(work=n, depth=1, moved=3 * n)
 
     def cost(self, in_shape: Shape) -> Cost:
-        return _side_by_side(self, in_shape)
+        return _parallel_cost(self, in_shape)
 
-    def _parts(self) -> list[tuple[str, Layer]]:
+    def _list_branches(self) -> list[tuple[str, Layer]]:
         return [("body", self.body)] + ([] if self.shortcut is None else [("shortcut", self.shortcut)])
 
 
 @dataclass(frozen=True)
 class Concat(Container):
-    """y = [f_1(x), ..., f_n(x)] joined along the last axis. Branches are named as in Sequential."""
+    """Applies several branches to the same input and concatenates their outputs along the last axis.
+
+    Args:
+        branches: Layers whose outputs agree in all other axes. They are named by kind and position, as in Sequential.
+    """
 
     branches: Sequence[Layer]
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "branches", _checked(self, self.branches))
+        object.__setattr__(self, "branches", _validate_layers(self, self.branches))
         if not self.branches:
             raise InvalidValueError("Concat needs at least one branch.")
 
@@ -262,26 +284,26 @@ class Concat(Container):
         return Cost(moved=2 * math.prod(self.out_shape(in_shape)))
 
     def cost(self, in_shape: Shape) -> Cost:
-        return _side_by_side(self, in_shape)
+        return _parallel_cost(self, in_shape)
 
 
-def _side_by_side(container: Container, in_shape: Shape) -> Cost:
-    """Sublayers at the same time, then what the container adds."""
+def _parallel_cost(container: Container, in_shape: Shape) -> Cost:
+    """Return the cost of running the sublayers in parallel, plus the container's own cost."""
     total = Cost()
     for _, layer, shape in container.children(in_shape):
         total = total.beside(layer.cost(shape))
     return total.then(container.own_cost(in_shape))
 
 
-def _owns(body: Layer) -> bool:
-    """Whether a body's y is a new array that no cache holds."""
+def _owns_output(body: Layer) -> bool:
+    """Return whether a layer's output is a new array that no cache refers to, so that it can be overwritten."""
     while isinstance(body, Sequential) and body.layers:
         body = body.layers[-1]
     return isinstance(body, (*OWNERS, BatchNorm))
 
 
-def _checked(owner: Layer, layers: Any) -> tuple[Layer, ...]:
-    """The layers as a tuple, once each is known to be a Layer."""
+def _validate_layers(owner: Layer, layers: Any) -> tuple[Layer, ...]:
+    """Return the layers as a tuple. Raise ValueError if any item is not a Layer."""
     kind = type(owner).__name__
     if isinstance(layers, Layer) or not isinstance(layers, Iterable):
         raise InvalidValueError(f"{kind} takes a list of layers; got {layers!r}. Write {kind}([...]).")
@@ -289,10 +311,10 @@ def _checked(owner: Layer, layers: Any) -> tuple[Layer, ...]:
     for layer in parts:
         if not isinstance(layer, Layer):
             hint = f" Write {layer.__name__}()?" if isinstance(layer, type) else ""
-            raise InvalidValueError(f"{kind} is made of layers; got {layer!r}.{hint}")
+            raise InvalidValueError(f"{kind} accepts only Layer instances; got {layer!r}.{hint}")
     return parts
 
 
 def named_layers(layers: Sequence[Layer]) -> list[tuple[str, Layer]]:
-    """The layers by their names in a container that numbers them: `conv2d_0`, `relu_1`."""
+    """Pair each layer with its name in a container, such as `conv2d_0` or `relu_1`."""
     return [(f"{kind_of(type(layer))}_{i}", layer) for i, layer in enumerate(layers)]

@@ -1,4 +1,4 @@
-"""A model for inference alone: what follows from its parameters is computed once, and not for every row."""
+"""Constant folding for faster inference."""
 
 from __future__ import annotations
 
@@ -32,32 +32,39 @@ Folded = tuple[Layer, Params]
 
 
 def for_inference(model: Model, params: Array) -> tuple[Model, Array]:
-    """A model with fewer layers that gives what this one does when it is evaluated, to rounding, and its parameters.
+    """Fold layers into their neighbors, giving a faster model with the same predictions up to rounding.
 
-    A BatchNorm after a dense or convolutional layer becomes part of that: with s = gamma / sqrt(var + eps) for each of
-    its outputs, W' = W s and b' = (b - mean) s + beta. Members before a Dense become K dense layers side by side, the
-    k-th with W' = diag(r[k]) W. Trained on, the result is another model. One that `quantized` has made stays as it is.
+    A BatchNorm after a dense or convolutional layer is folded into it: with `s = gamma / sqrt(var + eps)`, `W' = W s`
+    and `b' = (b - mean) s + beta`. A Members layer before a Dense becomes one wide dense layer with `W'_k = diag(r[k])
+    W`. The result does not train like the original. Quantized models are returned unchanged.
+
+    Args:
+        model: The model.
+        params: Its flat parameter vector.
+
+    Returns:
+        The folded model and its parameter vector.
     """
     if model.constants is not None and any(isinstance(value, Int8Matrix) for value in model.constants.values()):
         return model, params
     model, params = thaw(model, params)
     net, tree = _fold(model.net, model.layout.tree(params))
     folded = replace(model, net=net)
-    values, vec = dict(_flat(tree)), np.empty(folded.layout.size, params.dtype)
+    values, vec = dict(_flatten_params(tree)), np.empty(folded.layout.size, params.dtype)
     for name, view in folded.layout.views(vec).items():
         view[...] = values[name]
     return folded, vec
 
 
 def _fold(layer: Layer, p: Params) -> Folded:
-    """The layer with everything inside it folded, and its parameters by their new names."""
+    """Fold a layer recursively, and return it with its parameters under their new names."""
     if isinstance(layer, Sequential):
-        parts = [_fold(part, p.get(_name(part, i), {})) for i, part in enumerate(layer.layers)]
-        parts = list(_joined(parts))
-        return Sequential([part for part, _ in parts]), _named(parts)
+        parts = [_fold(part, p.get(_child_name(part, i), {})) for i, part in enumerate(layer.layers)]
+        parts = list(_merge_neighbors(parts))
+        return Sequential([part for part, _ in parts]), _name_params(parts)
     if isinstance(layer, Concat):
-        parts = [_fold(part, p.get(_name(part, i), {})) for i, part in enumerate(layer.branches)]
-        return Concat([part for part, _ in parts]), _named(parts)
+        parts = [_fold(part, p.get(_child_name(part, i), {})) for i, part in enumerate(layer.branches)]
+        return Concat([part for part, _ in parts]), _name_params(parts)
     if isinstance(layer, Residual):
         body, body_p = _fold(layer.body, p.get("body", {}))
         if layer.shortcut is None:
@@ -74,15 +81,15 @@ def _fold(layer: Layer, p: Params) -> Folded:
     return layer, p
 
 
-def _joined(parts: list[Folded]) -> Iterator[Folded]:
-    """The layers of a Sequential, those that can be taken into a neighbour."""
+def _merge_neighbors(parts: list[Folded]) -> Iterator[Folded]:
+    """Yield the layers of a Sequential with each foldable pair of neighbors merged."""
     last: Folded | None = None
     for layer, p in parts:
         if isinstance(layer, BatchNorm) and last and isinstance(last[0], LINEAR):
-            last = replace(last[0], bias=True), _scaled(last[1], layer, p)
+            last = replace(last[0], bias=True), _fold_batch_norm(last[1], layer, p)
             continue
         if isinstance(layer, Dense) and last and isinstance(last[0], Members):
-            yield replace(layer, units=last[0].count * layer.units), _side_by_side(last[1]["r"], p)
+            yield replace(layer, units=last[0].count * layer.units), _fold_members(last[1]["r"], p)
             last = Reshape((last[0].count, layer.units)), {}
             continue
         if last:
@@ -92,31 +99,31 @@ def _joined(parts: list[Folded]) -> Iterator[Folded]:
         yield last
 
 
-def _scaled(linear: Params, norm: BatchNorm, p: Params) -> Params:
+def _fold_batch_norm(linear: Params, norm: BatchNorm, p: Params) -> Params:
     mean, var = (p[name].astype(np.float64) for name in ("mean", "var"))
     gamma, beta = (p["gamma"], p["beta"]) if norm.affine else (1.0, 0.0)
     s = gamma / np.sqrt(var + norm.eps)
     return {"W": linear["W"] * s, "b": (linear.get("b", 0.0) - mean) * s + beta}
 
 
-def _side_by_side(r: Array, p: Params) -> Params:
-    """r (K, D), W (D, H), b (H,) -> W (D, K H), b (K H,)."""
+def _fold_members(r: Array, p: Params) -> Params:
+    """Fold member scales r (K, D) into W (D, H) and b (H,), giving W (D, K * H) and b (K * H,)."""
     members, inner = r.shape
     wide = {"W": (r.T[:, :, None] * p["W"][:, None]).reshape(inner, -1)}
     return wide | ({"b": np.tile(p["b"], members)} if "b" in p else {})
 
 
-def _name(layer: Layer, place: int) -> str:
-    return f"{kind_of(type(layer))}_{place}"
+def _child_name(layer: Layer, index: int) -> str:
+    return f"{kind_of(type(layer))}_{index}"
 
 
-def _named(parts: list[Folded]) -> Params:
-    return {_name(layer, i): p for i, (layer, p) in enumerate(parts)}
+def _name_params(parts: list[Folded]) -> Params:
+    return {_child_name(layer, i): p for i, (layer, p) in enumerate(parts)}
 
 
-def _flat(tree: Params, prefix: str = "") -> Iterator[tuple[str, Any]]:
+def _flatten_params(tree: Params, prefix: str = "") -> Iterator[tuple[str, Any]]:
     for name, value in tree.items():
         if isinstance(value, Mapping):
-            yield from _flat(value, f"{prefix}{name}/")
+            yield from _flatten_params(value, f"{prefix}{name}/")
         else:
             yield prefix + name, value

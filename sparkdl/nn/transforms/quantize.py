@@ -1,4 +1,4 @@
-"""Models whose large matrices are int8, for predictions."""
+"""Post-training int8 quantization of large weight matrices."""
 
 from __future__ import annotations
 
@@ -20,49 +20,55 @@ from sparkdl.ops.int8 import Int8Matrix
 
 __all__ = ["int8_tensors", "quantized", "taken_apart"]
 
-PRODUCTS = {Dense: ("W",), MultiHeadAttention: ("W", "Wo"), CrossAttention: ("Wq", "W", "Wo")}  # x W, and nothing else
-LEAST = 64  # rows and columns of a matrix for which it pays
-SCALE = ":scale"  # ends the name of a tensor with a matrix's scales
+PRODUCTS = {Dense: ("W",), MultiHeadAttention: ("W", "Wo"), CrossAttention: ("Wq", "W", "Wo")}  # used only in x @ W
+MIN_DIM = 64  # smaller matrices gain nothing from int8
+SCALE_SUFFIX = ":scale"  # name suffix of the tensor that holds a matrix's column scales
 
 
 def quantized(model: Model, params: Array) -> tuple[Model, Array]:
-    """The model for inference whose dense layers and attention have int8 weights, and its other parameters.
+    """Quantize dense and attention weights to int8. Return the model and its remaining float parameters.
 
-    Matrices of fewer than 64 rows or columns stay in floats, and so does everything else: there it would not pay.
+    Matrices with fewer than 64 rows or columns stay in floating point.
     """
     model, params = for_inference(model, params)
     views = model.layout.views(params)
-    chosen = {name: Int8Matrix.rounded(views[name]) for name in _matrices(model.net, model.in_shape) if name in views}
+    chosen = {
+        name: Int8Matrix.rounded(views[name]) for name in _find_quantizable(model.net, model.in_shape) if name in views
+    }
     return with_constants(model, params, chosen) if chosen else (model, params)
 
 
 def int8_tensors(model: Model) -> dict[str, Array]:
-    """The int8 weights of a model as plain arrays: each as whole numbers, and its scales under a name of their own."""
+    """Return a model's int8 weights as arrays to save: the values as NAME and the scales as NAME:scale."""
     matrices = dict(model.layout.constants)
-    whole = {name: value.whole for name, value in matrices.items()}
-    return whole | {name + SCALE: value.scale for name, value in matrices.items()}
+    integers = {name: value.whole for name, value in matrices.items()}
+    return integers | {name + SCALE_SUFFIX: value.scale for name, value in matrices.items()}
 
 
 def taken_apart(tensors: Mapping[str, Array]) -> tuple[dict[str, Array], dict[str, Int8Matrix]]:
-    """The floats among the tensors of a model, and the matrices of `int8_tensors`. Errors: ValueError."""
-    whole = {name: w for name, w in tensors.items() if w.dtype == np.int8}
+    """Split saved tensors into float arrays and int8 matrices. Raise ValueError if a scale is missing."""
+    integers = {name: w for name, w in tensors.items() if w.dtype == np.int8}
     matrices = {}
-    for name, w in whole.items():
-        scale = tensors.get(name + SCALE)
+    for name, w in integers.items():
+        scale = tensors.get(name + SCALE_SUFFIX)
         if w.ndim != 2 or scale is None or scale.dtype.kind != "f" or scale.shape != w.shape[1:]:
             raise InvalidValueError(f"{name} is int8 and lacks a scale for each of its columns")
         matrices[name] = Int8Matrix.of(w, scale)
-    floats = {name: t for name, t in tensors.items() if name not in whole and name.removesuffix(SCALE) not in whole}
+    floats = {
+        name: t
+        for name, t in tensors.items()
+        if name not in integers and name.removesuffix(SCALE_SUFFIX) not in integers
+    }
     return floats, matrices
 
 
-def _matrices(layer: Layer, in_shape: Shape, path: str = "") -> Iterator[str]:
-    """The names of the weights that int8 pays for; those of a shared layer come more than once."""
+def _find_quantizable(layer: Layer, in_shape: Shape, path: str = "") -> Iterator[str]:
+    """Yield the names of the weights worth quantizing. Shared layers appear once per use."""
     if isinstance(layer, Container):
         for child in layer.children(in_shape):
-            yield from _matrices(child.layer, child.in_shape, f"{path}{child.name}/")
+            yield from _find_quantizable(child.layer, child.in_shape, f"{path}{child.name}/")
         return
     specs = layer.specs(in_shape)
     for name in PRODUCTS.get(type(layer), ()):
-        if min(specs[name].shape) >= LEAST:
+        if min(specs[name].shape) >= MIN_DIM:
             yield path + name

@@ -1,4 +1,4 @@
-"""Tables of which a pass reads no more than the rows that its samples name."""
+"""Find the embedding tables of a network that can be updated sparsely."""
 
 from __future__ import annotations
 
@@ -18,65 +18,71 @@ __all__ = ["table_lookups"]
 
 
 def table_lookups(net: Layer, in_shape: Shape) -> Mapping[str, tuple[int, ...]]:
-    """Parameters (V, ...) by name -> the entries of a sample that hold indices of their rows.
+    """Map each embedding table's name to the positions in a flattened sample that index it.
 
-    Nothing else reads these entries. So the rows may be numbered anew, if the samples are, too.
+    A table is included only if those positions are used for nothing else, so that its rows can be renumbered.
     """
-    walk = _Walk()
-    walk.read(walk.through(net, np.arange(math.prod(in_shape)).reshape(in_shape), ""))
-    return {name: tuple(sorted(at)) for name, at in walk.tables.items() if walk.values.isdisjoint(at)}
+    tracer = _InputTracer()
+    tracer.mark_as_values(tracer.trace(net, np.arange(math.prod(in_shape)).reshape(in_shape), ""))
+    return {
+        name: tuple(sorted(positions))
+        for name, positions in tracer.tables.items()
+        if tracer.values.isdisjoint(positions)
+    }
 
 
-class _Walk:
-    """Follows the entries of a sample through a net, up to the layers that compute with them.
+class _InputTracer:
+    """Traces input positions through a network until a layer consumes them.
 
-    tables: entries by which tables are looked up. values: entries that are read in any other way.
+    Attributes:
+        tables: Positions used as indices, by embedding table.
+        values: Positions used in any other way.
     """
 
     def __init__(self) -> None:
         self.tables = dict[str, set[int]]()
         self.values = set[int]()
 
-    def through(self, layer: Layer, entries: Array | None, path: str) -> Array | None:
-        """The entries that reach a layer -> those that leave it; None for what has been computed."""
+    def trace(self, layer: Layer, entries: Array | None, path: str) -> Array | None:
+        """Trace input positions through a layer. Return those it passes on, or None if it computes new values."""
         if entries is None:
             return None
-        if isinstance(layer, Parameter):  # which only counts the samples
+        if isinstance(layer, Parameter):  # uses only the batch size
             return None
         if isinstance(layer, Sequential):
             for name, inner in named_layers(layer.layers):
-                entries = self.through(inner, entries, f"{path}{name}/")
+                entries = self.trace(inner, entries, f"{path}{name}/")
             return entries
         if isinstance(layer, Graph):
-            return self._through_graph(layer, entries, path)
+            return self._trace_graph(layer, entries, path)
         if isinstance(layer, Slice | Take):
             chosen: Array = layer.forward({}, entries[None], Ctx())[0][0]
             return chosen
         flat = entries.reshape(-1)
-        own = {} if isinstance(layer, Container) else layer.lookups(entries.shape)
-        for name, at in own.items():
-            self.tables.setdefault(path + name, set()).update(flat[list(at)].tolist())
-        self.read(np.delete(flat, [i for at in own.values() for i in at]))
+        layer_tables = {} if isinstance(layer, Container) else layer.lookups(entries.shape)
+        for name, positions in layer_tables.items():
+            self.tables.setdefault(path + name, set()).update(flat[list(positions)].tolist())
+        self.mark_as_values(np.delete(flat, [i for positions in layer_tables.values() for i in positions]))
         return None
 
-    def read(self, *entries: Array | None) -> None:
-        """Note entries that are more than indices."""
-        for found in entries:
-            self.values.update(() if found is None else found.reshape(-1).tolist())
+    def mark_as_values(self, *entries: Array | None) -> None:
+        """Record input positions that are used as values rather than as indices."""
+        for group in entries:
+            self.values.update(() if group is None else group.reshape(-1).tolist())
 
-    def _through_graph(self, graph: Graph, entries: Array, path: str) -> Array | None:
+    def _trace_graph(self, graph: Graph, entries: Array, path: str) -> Array | None:
         known: dict[str, Array | None] = {name: x[0] for name, x in graph.split(entries[None]).items()}
         layers = {node.name: node.layer for node in graph.nodes}
         for node in graph.nodes:
             x, *others = (known[name] for name in node.inputs)
             if others:
-                self.read(x, *others)
+                self.mark_as_values(x, *others)
                 x = None
             owner = node.shares or node.name
             layer = layers[owner]
-            known[node.name] = x if layer is None else self.through(layer, x, f"{path}{owner}/")
+            known[node.name] = x if layer is None else self.trace(layer, x, f"{path}{owner}/")
         outputs = [known[name] for name in graph.outputs]
         if len(outputs) == 1:
             return outputs[0]
-        self.read(*outputs)
+        self.mark_as_values(*outputs)
         return None

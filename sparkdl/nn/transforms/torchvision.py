@@ -1,4 +1,4 @@
-"""Weights of torchvision's ResNet and VGG for the same networks here, by a map from name to name."""
+"""Convert torchvision ResNet and VGG state dicts to the parameters of the matching zoo models."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from sparkdl.nn.layout import Layout
 
 __all__ = ["from_torchvision", "is_torchvision", "torchvision_names"]
 
-# The last parts of names, ours -> theirs.
+# Parameter names in sparkdl and in torchvision.
 LEAVES = {
     "W": "weight",
     "b": "bias",
@@ -20,8 +20,8 @@ LEAVES = {
     "mean": "running_mean",
     "var": "running_var",
 }
-COUNTER = "num_batches_tracked"  # kept beside running statistics; nothing here needs it
-PLACE = re.compile(r"(\w+?)_(\d+)")
+COUNTER = "num_batches_tracked"  # a PyTorch BatchNorm buffer with no equivalent here
+LAYER_NAME = re.compile(r"(\w+?)_(\d+)")
 
 
 def is_torchvision(state: Mapping[str, Array]) -> bool:
@@ -30,17 +30,19 @@ def is_torchvision(state: Mapping[str, Array]) -> bool:
 
 
 def torchvision_names(layout: Layout, strict: bool = True) -> dict[str, str]:
-    """Names of parameters -> names in torchvision's state dict, for the layout of a zoo's ResNet or VGG.
+    """Map the parameter names of a zoo ResNet or VGG to the keys of torchvision's state dict.
 
-    Raises ValueError for the layout of another network; unless `strict`, leaves out what has no counterpart.
+    A parameter without a counterpart raises ValueError if `strict`, and is skipped otherwise.
     """
     names = list(layout.shapes())
     layers = list(dict.fromkeys(name.rpartition("/")[0] for name in names))
-    pairs = dict(_resnet(layers) if any(layer.startswith("residual_") for layer in layers) else _vgg(layers))
+    pairs = dict(
+        _map_resnet_names(layers) if any(layer.startswith("residual_") for layer in layers) else _map_vgg_names(layers)
+    )
     unknown = [layer for layer in layers if layer not in pairs]
     if unknown and strict:
         raise InvalidValueError(
-            f"{unknown[0]} has no counterpart in torchvision's ResNet or VGG; build the net by the zoo."
+            f"{unknown[0]} has no counterpart in torchvision's ResNet or VGG. Use a model from sparkdl.nn.zoo."
         )
     split = (name.rpartition("/") for name in names)
     return {f"{layer}/{leaf}": f"{pairs[layer]}.{LEAVES[leaf]}" for layer, _, leaf in split if layer in pairs}
@@ -49,86 +51,95 @@ def torchvision_names(layout: Layout, strict: bool = True) -> dict[str, str]:
 def from_torchvision(
     layout: Layout, state: Mapping[str, Array], head: bool = True, strict: bool = True
 ) -> dict[str, Array]:
-    """Arrays by the layout's names from a state dict of torchvision's ResNet or VGG of the same depth.
+    """Convert the state dict of a torchvision ResNet or VGG to sparkdl parameters.
 
-    W (kh, kw, C, F) <- weight (F, C, kh, kw), W (D, units) <- weight (units, D); VGG's first dense layer reads pixels
-    channels last here, so its rows change places too. gamma, beta, mean, var <- weight, bias, running_mean,
-    running_var. Without `head` the last dense layer is left out, for other classes than the weights were made for.
+    Weights are transposed to (kh, kw, C, F) or (D, units). The rows of VGG's first dense layer are reordered for
+    channels-last input.
 
-    Raises ValueError where names or shapes do not match; unless `strict`, gives what there is, whatever its shape.
+    Args:
+        layout: Layout of the zoo model of the same depth.
+        state: The state dict, as NumPy arrays.
+        head: Whether to include the last dense layer. Use False to fine-tune on different classes.
+        strict: Whether all names and shapes must match.
+
+    Returns:
+        The arrays by sparkdl parameter name.
+
+    Raises:
+        ValueError: If `strict` and a name or shape does not match.
     """
     names, shapes = torchvision_names(layout, strict), layout.shapes()
-    dense = [name.rpartition("/")[0] for name in names if _kind(name.rpartition("/")[0]) == "dense"]
+    dense = [name.rpartition("/")[0] for name in names if _parse_kind(name.rpartition("/")[0]) == "dense"]
     known = set(names.values())
     extra = [name for name in state if name not in known and not name.endswith(COUNTER)]
     missing = [name for name in known if name not in state]
     if strict and (extra or missing):
-        what = f"has no {min(missing)}" if missing else f"holds {min(extra)}, which the network has not"
+        problem = f"has no {min(missing)}" if missing else f"holds {min(extra)}, which the network lacks"
         raise InvalidValueError(
-            f"The state dict {what}. Is it of another depth, or with or without batch normalisation?"
+            f"The state dict {problem}. Check that the depth and the use of batch normalization match."
         )
-    found: dict[str, Array] = {}
+    arrays: dict[str, Array] = {}
     for ours, theirs in names.items():
         layer = ours.rpartition("/")[0]
         if theirs in state and (head or layer not in dense[-1:]):
-            found[ours] = _converted(state[theirs], _channels(shapes) if layer in dense[:1] else 0)
-            if strict and found[ours].shape != shapes[ours]:
+            arrays[ours] = _convert_weight(state[theirs], _count_last_channels(shapes) if layer in dense[:1] else 0)
+            if strict and arrays[ours].shape != shapes[ours]:
                 raise InvalidValueError(
                     f"{theirs} {state[theirs].shape} does not fit {ours} {shapes[ours]}. "
-                    f"Build the network for the images and classes of the weights, or take them without their head?"
+                    "Use the image size and class count that the weights were trained with, or pass head=False."
                 )
-    return found
+    return arrays
 
 
-def _resnet(layers: list[str]) -> Iterator[tuple[str, str]]:
-    """A block that is not the first and has a shortcut begins a stage."""
+def _map_resnet_names(layers: list[str]) -> Iterator[tuple[str, str]]:
+    """Yield (sparkdl, torchvision) ResNet layer names. A later block with a shortcut starts a new stage."""
     blocks = list(dict.fromkeys(layer.split("/")[0] for layer in layers if layer.startswith("residual_")))
-    stage, place, prefix = 1, -1, dict[str, str]()
+    stage, index, prefix = 1, -1, dict[str, str]()
     for i, block in enumerate(blocks):
         begins = i > 0 and f"{block}/shortcut/conv2d_0" in layers
-        stage, place = (stage + 1, 0) if begins else (stage, place + 1)
-        prefix[block] = f"layer{stage}.{place}"
+        stage, index = (stage + 1, 0) if begins else (stage, index + 1)
+        prefix[block] = f"layer{stage}.{index}"
     for layer in layers:
         block, _, inner = layer.partition("/")
         if not inner:
-            if own := {"conv2d": "conv1", "batch_norm": "bn1", "dense": "fc"}.get(_kind(layer)):
-                yield layer, own
+            if torch_name := {"conv2d": "conv1", "batch_norm": "bn1", "dense": "fc"}.get(_parse_kind(layer)):
+                yield layer, torch_name
         elif block not in prefix:
             continue
         elif inner.startswith("shortcut/"):
-            yield layer, f"{prefix[block]}.downsample.{_number(inner)}"
+            yield layer, f"{prefix[block]}.downsample.{_parse_index(inner)}"
         else:  # conv, norm, ReLU, conv, ...
-            yield layer, f"{prefix[block]}.{'conv' if 'conv2d' in inner else 'bn'}{_number(inner) // 3 + 1}"
+            yield layer, f"{prefix[block]}.{'conv' if 'conv2d' in inner else 'bn'}{_parse_index(inner) // 3 + 1}"
 
 
-def _vgg(layers: list[str]) -> Iterator[tuple[str, str]]:
-    """Convolutions and norms stand at the same places; between dense layers lie a ReLU and dropout."""
+def _map_vgg_names(layers: list[str]) -> Iterator[tuple[str, str]]:
+    """Yield (sparkdl, torchvision) VGG layer names. Every third module of torchvision's classifier is linear."""
     dense = 0
     for layer in layers:
-        if _kind(layer) in {"conv2d", "batch_norm"}:
-            yield layer, f"features.{_number(layer)}"
-        elif _kind(layer) == "dense":
+        if _parse_kind(layer) in {"conv2d", "batch_norm"}:
+            yield layer, f"features.{_parse_index(layer)}"
+        elif _parse_kind(layer) == "dense":
             yield layer, f"classifier.{3 * dense}"
             dense += 1
 
 
-def _kind(layer: str) -> str:
-    match = PLACE.fullmatch(layer)
+def _parse_kind(layer: str) -> str:
+    match = LAYER_NAME.fullmatch(layer)
     return match[1] if match else ""
 
 
-def _number(layer: str) -> int:
-    """The place of the last layer of a path."""
-    return int(PLACE.findall(layer)[-1][1])
+def _parse_index(layer: str) -> int:
+    """Return the index at the end of a layer path, such as 3 for "body/conv2d_3"."""
+    return int(LAYER_NAME.findall(layer)[-1][1])
 
 
-def _channels(shapes: Mapping[str, Shape]) -> int:
-    """Those of the last convolution."""
+def _count_last_channels(shapes: Mapping[str, Shape]) -> int:
+    """Return the number of output channels of the last convolution."""
     return [shape[3] for name, shape in shapes.items() if name.endswith("/W") and len(shape) == 4][-1]
 
 
-def _converted(a: Array, channels: int) -> Array:
-    """One array as we have it; that of a dense layer may read flattened images of so many channels."""
+def _convert_weight(a: Array, channels: int) -> Array:
+    """Transpose a PyTorch weight. Pass `channels` for a dense layer whose input is a flattened image."""
     if a.ndim == 4:
         return a.transpose(2, 3, 1, 0)
     if a.ndim == 2 and channels and a.shape[1] % channels == 0:  # (units, C H W) -> (H W C, units)

@@ -1,4 +1,4 @@
-"""Training that starts from another's weights: taking those that fit, a new head, parameters that stay as they are."""
+"""Transfer learning and fine-tuning: load pretrained weights, replace the head and freeze parameters."""
 
 from __future__ import annotations
 
@@ -23,39 +23,45 @@ from sparkdl.ops.int8 import Int8Matrix
 
 __all__ = ["Taken", "freeze", "matching", "replace_head", "take_weights", "thaw", "with_constants"]
 
-MAX_NAMED = 5  # parameters of a kind that a report lists
+MAX_NAMED = 5  # names listed per category in a report
 
 
 def matching(names: Iterable[str], patterns: Sequence[str]) -> list[str]:
-    """The names that patterns of `fnmatch` choose, of parameters such as "conv2d_0/W" or of layers that hold them.
+    """Select parameter names by glob patterns. Raise ValueError if a pattern matches nothing.
 
-    A pattern after "!" takes names out again; of several that match, the last counts: ["*", "!dense_9"] is everything
-    but the layer dense_9. One that matches no name from its start, as "dense_0" in "logits/dense_0/W", may begin at any
-    layer within. Errors: ValueError for a pattern that matches nothing.
+    A pattern names a parameter ("conv2d_0/W") or a layer. A leading "!" excludes, and the last match wins. A pattern
+    that matches nothing at the top level is tried on nested layers, so "dense_0" can match "logits/dense_0/W".
     """
     names, chosen = list(names), set[str]()
     for pattern in patterns:
         plain = pattern.removeprefix("!")
-        found = {name for name in names if _matches(name, plain)}
-        if not found:
-            found = {name for name in names if _matches(name, f"*/{plain}")}
-        if not found:
+        matches = {name for name in names if _matches(name, plain)}
+        if not matches:
+            matches = {name for name in names if _matches(name, f"*/{plain}")}
+        if not matches:
             layers = dict.fromkeys(name.rpartition("/")[0] or name for name in names)
-            raise InvalidValueError(
-                f"{pattern!r} matches no parameter. The layers that have some are {', '.join(layers)}."
-            )
-        chosen = chosen - found if pattern.startswith("!") else chosen | found
+            raise InvalidValueError(f"{pattern!r} matches no parameter. Layers with parameters: {', '.join(layers)}.")
+        chosen = chosen - matches if pattern.startswith("!") else chosen | matches
     return [name for name in names if name in chosen]
 
 
 def freeze(model: Model, params: Array, patterns: Sequence[str]) -> tuple[Model, Array]:
-    """The model with the parameters that match (see `matching`) frozen at their values, and the vector of the others.
+    """Freeze parameters at their current values.
 
-    Frozen parameters are constants of the model: no gradient is computed, sent or clipped for them, no optimizer has
-    slots for them, and they keep their bits. Buffers may be frozen too: BatchNorm then normalises by its running
-    statistics in training as well.
+    Frozen parameters become constants of the model, with no gradients, communication or optimizer state. A BatchNorm
+    with frozen buffers uses its running statistics in training too.
 
-    Errors: ValueError where a pattern matches nothing, or nothing would be left to train.
+    Args:
+        model: The model.
+        params: Its flat parameter vector.
+        patterns: Glob patterns of parameters or layers. A leading "!" excludes: ["*", "!dense_9"] freezes everything
+            except dense_9.
+
+    Returns:
+        The new model and the vector of its remaining parameters.
+
+    Raises:
+        ValueError: If a pattern matches nothing, or no trainable parameter remains.
     """
     model, params = thaw(model, params)
     views = model.layout.views(params)
@@ -67,51 +73,73 @@ def freeze(model: Model, params: Array, patterns: Sequence[str]) -> tuple[Model,
 
 
 def with_constants(model: Model, params: Array, values: Mapping[str, Array | Int8Matrix]) -> tuple[Model, Array]:
-    """The model with these values for constants, and the vector of the other parameters."""
-    views, held = model.layout.views(params), replace(model, constants=Constants(values) if values else None)
-    vec = np.empty(held.layout.size, params.dtype)
-    for name, view in held.layout.views(vec).items():
+    """Turn the parameters in `values` into constants. Return the model and its remaining parameters."""
+    views, frozen_model = model.layout.views(params), replace(model, constants=Constants(values) if values else None)
+    vec = np.empty(frozen_model.layout.size, params.dtype)
+    for name, view in frozen_model.layout.views(vec).items():
         view[...] = views[name]
-    return held, vec
+    return frozen_model, vec
 
 
 def thaw(model: Model, params: Array) -> tuple[Model, Array]:
-    """The model without frozen parameters, and the vector that has them again: what is saved, exported, trained on."""
+    """Unfreeze all parameters.
+
+    Args:
+        model: The model.
+        params: Its flat parameter vector.
+
+    Returns:
+        The model without constants and its full parameter vector.
+    """
     if model.constants is None:
         return model, params
-    whole, values = replace(model, constants=None), {**model.layout.views(params), **model.constants}
-    vec = np.empty(whole.layout.size, params.dtype)
-    for name, view in whole.layout.views(vec).items():
+    unfrozen, values = replace(model, constants=None), {**model.layout.views(params), **model.constants}
+    vec = np.empty(unfrozen.layout.size, params.dtype)
+    for name, view in unfrozen.layout.views(vec).items():
         view[...] = values[name]
-    return whole, vec
+    return unfrozen, vec
 
 
 def replace_head(net: Layer, head: Layer | int) -> Layer:
-    """The net with another last layer: `head`, or a Dense layer like the one it has, for so many outputs.
+    """Replace the last dense layer of a network. Any layers without parameters after it are kept.
 
-    What has no parameters, such as a softmax, may stand behind it. Errors: ValueError where the net does not end in a
-    Dense layer.
+    Args:
+        net: The network.
+        head: The new layer, or a number of outputs for a dense layer that is otherwise like the old one.
+
+    Returns:
+        The new network.
+
+    Raises:
+        ValueError: If the last layer with parameters is not dense.
     """
-    found = _with_head(net, head)
-    if found is None:
+    replaced = _swap_head(net, head)
+    if replaced is None:
         raise InvalidValueError(
             f"The last layer with parameters must be a Dense layer to be replaced; this {type(net).__name__} ends in "
-            f"another. Build the net with the head that it should have."
+            "another type of layer. Build the network with the new head instead."
         )
-    return found
+    return replaced
 
 
 class Taken(NamedTuple):
-    """What came of weights for a net: names that were taken, names of another shape, missing and unused ones."""
+    """Report of which pretrained weights `take_weights` loaded.
+
+    Args:
+        taken: Parameters that were loaded.
+        reshaped: Parameters skipped for a shape mismatch, as (name, shape in the network, shape in the weights).
+        missing: Parameters of the network that the weights lack.
+        unused: Weights that match no parameter.
+    """
 
     taken: tuple[str, ...]
-    reshaped: tuple[tuple[str, Shape, Shape], ...]  # name, its shape in the net, its shape among the weights
-    missing: tuple[str, ...]  # in the net alone
-    unused: tuple[str, ...]  # among the weights alone
+    reshaped: tuple[tuple[str, Shape, Shape], ...]
+    missing: tuple[str, ...]
+    unused: tuple[str, ...]
 
     @property
     def left(self) -> tuple[str, ...]:
-        """The parameters of the net that have kept their values."""
+        """Names of the parameters that were not loaded and keep their initial values."""
         return (*(name for name, _, _ in self.reshaped), *self.missing)
 
     def __repr__(self) -> str:
@@ -127,27 +155,39 @@ class Taken(NamedTuple):
 def take_weights(
     layout: Layout, params: Array, tensors: Mapping[str, Array], leave: Sequence[str] = (), partial: bool = False
 ) -> Taken:
-    """Fill params (layout.size,), in place, with the tensors whose names and shapes fit; tell what did not.
+    """Copy pretrained tensors with matching names and shapes into `params`, in place.
 
-    Tensors are named as in the layout, or are a state dict of torchvision's ResNet or VGG for the same network of the
-    zoo. Parameters that match `leave` (see `matching`) keep their values, and the head may: the last layer of the net
-    that learns, with whatever is in it. So the weights may be those of a net for other classes.
+    The head (the last trainable top-level layer) may differ, so the weights can come from a model for other classes.
 
-    Errors: ValueError where nothing fits or, unless `partial`, where weights for something else are lacking; params
-    have not changed then.
+    Args:
+        layout: Layout of the target model.
+        params: Its flat parameter vector.
+        tensors: Arrays by parameter name, or the state dict of a torchvision ResNet or VGG.
+        leave: Glob patterns of parameters to skip, as in `freeze`.
+        partial: Whether parameters outside the head may also be missing or mismatched.
+
+    Returns:
+        A report of loaded, mismatched, missing and unused parameters.
+
+    Raises:
+        ValueError: If nothing matches, or a required parameter does not. `params` is then unchanged.
     """
     if is_torchvision(tensors):
         tensors = from_torchvision(layout, tensors, strict=False)
-    kept = set(matching(layout.shapes(), leave))
-    found = {name: tensors[name].shape for name in layout.shapes() if name in tensors and name not in kept}
+    skipped = set(matching(layout.shapes(), leave))
+    tensor_shapes = {name: tensors[name].shape for name in layout.shapes() if name in tensors and name not in skipped}
     report = Taken(
-        tuple(name for name, shape in layout.shapes().items() if found.get(name) == shape),
-        tuple((name, shape, found[name]) for name, shape in layout.shapes().items() if found.get(name, shape) != shape),
-        tuple(name for name in layout.shapes() if name not in found),
+        tuple(name for name, shape in layout.shapes().items() if tensor_shapes.get(name) == shape),
+        tuple(
+            (name, shape, tensor_shapes[name])
+            for name, shape in layout.shapes().items()
+            if tensor_shapes.get(name, shape) != shape
+        ),
+        tuple(name for name in layout.shapes() if name not in tensor_shapes),
         tuple(name for name in tensors if name not in layout.shapes()),
     )
     head = layout.trainable_segments[-1].name.split("/")[0] if layout.trainable_segments else ""
-    lacking = [name for name in report.left if name not in kept and name.split("/")[0] != head]
+    lacking = [name for name in report.left if name not in skipped and name.split("/")[0] != head]
     if not report.taken or (lacking and not partial):
         raise InvalidValueError(f"The weights do not fit the net, not even without its head, {head}: {report}.")
     for name, view in layout.views(params).items():
@@ -161,32 +201,32 @@ def _matches(name: str, pattern: str) -> bool:
     return any(fnmatchcase("/".join(parts[:n]), pattern) for n in range(1, len(parts) + 1))
 
 
-def _with_head(layer: Layer, head: Layer | int) -> Layer | None:
-    """The layer with its last Dense or MemberDense replaced; None where something else that learns comes last."""
+def _swap_head(layer: Layer, head: Layer | int) -> Layer | None:
+    """Replace the last dense layer. Return None if the last layer with parameters is of another type."""
     if isinstance(layer, Dense | MemberDense):
         return replace(layer, units=head) if isinstance(head, int) else head
     if isinstance(layer, Sequential):
-        last = max((i for i, part in enumerate(layer.layers) if _learns(part)), default=-1)
-        found = _with_head(layer.layers[last], head) if last >= 0 else None
-        return found and Sequential([*layer.layers[:last], found, *layer.layers[last + 1 :]])
+        last = max((i for i, part in enumerate(layer.layers) if _has_parameters(part)), default=-1)
+        replaced = _swap_head(layer.layers[last], head) if last >= 0 else None
+        return replaced and Sequential([*layer.layers[:last], replaced, *layer.layers[last + 1 :]])
     if isinstance(layer, Graph) and len(layer.outputs) == 1:
-        return _with_head_of_graph(layer, head)
+        return _swap_graph_head(layer, head)
     return None
 
 
-def _with_head_of_graph(graph: Graph, head: Layer | int) -> Layer | None:
+def _swap_graph_head(graph: Graph, head: Layer | int) -> Layer | None:
     nodes, name = {node.name: node for node in graph.nodes}, graph.outputs[0]
     while (node := nodes.get(name)) is not None and node.shares is None:
-        if node.layer is not None and _learns(node.layer):
-            found = _with_head(node.layer, head)
-            nodes_now = [replace(n, layer=found) if n is node else n for n in graph.nodes]
-            return found and replace(graph, nodes=nodes_now)
+        if node.layer is not None and _has_parameters(node.layer):
+            replaced = _swap_head(node.layer, head)
+            new_nodes = [replace(n, layer=replaced) if n is node else n for n in graph.nodes]
+            return replaced and replace(graph, nodes=new_nodes)
         if len(node.inputs) > 1:
             return None
         name = node.inputs[0]
     return None
 
 
-def _learns(layer: Layer) -> bool:
+def _has_parameters(layer: Layer) -> bool:
     """Whether a layer may have parameters."""
     return type(layer).specs is not Layer.specs

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import tomllib
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -29,6 +28,7 @@ from sparkdl.strategies import Auto, TreeAggregate
 from sparkdl.train.callbacks.base import EarlyStopping, StopAtValue
 from sparkdl.train.config import Training
 from sparkdl.train.metrics import Accuracy, Metric, TopKAccuracy
+from sparkdl.versions import tomllib
 from tests import catalogue
 
 CODE = ("my_net", "my_nett", "broken")
@@ -247,8 +247,8 @@ def test_round_trip(text: str) -> None:
         ({"data": {"features": "x"}}, 'data.features must be a list of strings; got "x". Write ["x"].'),
         ({"data": {"features": "x, z"}}, 'data.features must be a list of strings; got "x, z". Write ["x", "z"].'),
         ({"model": {"units": 3}}, "unknown key model.units"),
-        ({"model": {"name": "mlp", "function": "a:b"}}, "[model] must have exactly one of name, function, layers;"),
-        ({"model": {"name": "mlp", "layers": []}}, "[model] must have exactly one of"),
+        ({"model": {"name": "mlp", "function": "a:b"}}, "model must have exactly one of name, function, layers;"),
+        ({"model": {"name": "mlp", "layers": []}}, "model must have exactly one of"),
         (
             {"model": {"name": "mpl"}},
             f'model.name must be one of {", ".join(map(json.dumps, ZOO))}; got "mpl". Did you mean "mlp"?',
@@ -269,12 +269,15 @@ def test_round_trip(text: str) -> None:
             {"model": {"layers": [{"kind": "dense", "units": 1, "unit": 1}]}},
             "unknown key model.layers[0].unit; did you",
         ),
-        ({"model": {"layers": ["relu"], "hidden": 1}}, "unknown key model.hidden; known are layers, weights, freeze."),
+        (
+            {"model": {"layers": ["relu"], "hidden": 1}},
+            "unknown key model.hidden; valid keys: layers, weights, freeze.",
+        ),
         ({"loss": {"delta": 1.0}}, 'loss.name is required: "huber".'),
         ({"optimizer": {"momentum": 0.9}}, 'optimizer.name is required: one of "sgd", '),
         ({"optimizer": {"lrr": 0.9}}, "unknown key optimizer.lrr; did you mean optimizer.lr?"),
         ({"strategy": {}}, 'strategy.name is required: one of "'),
-        ({"loss": {"name": "mse", "delta": 1}}, "unknown key loss.delta; known are none."),
+        ({"loss": {"name": "mse", "delta": 1}}, "unknown key loss.delta; valid keys: none."),
         ({"loss": {"name": "huber", "delta": "x"}}, 'loss.delta must be a number; got "x".'),
         ({"loss": {"name": "huber", "delta": -1}}, "[loss] Huber(delta=-1.0)"),
         ({"optimizer": {"name": "adamm"}}, "optimizer.name must be one of"),
@@ -283,7 +286,7 @@ def test_round_trip(text: str) -> None:
         ({"optimizer": {"name": "adam", "beta1": 1}}, "optimizer.beta1 must be a number >= 0 and < 1; got 1."),
         ({"optimizer": {"name": "sgd", "nesterov": True}}, "[optimizer] SGD(nesterov=True, momentum=0)"),
         ({"optimizer": 0.1}, "optimizer must be a name or a table; got 0.1."),
-        ({"schedule": {"name": "cosine", "gamma": 1}}, "unknown key schedule.gamma; known are"),
+        ({"schedule": {"name": "cosine", "gamma": 1}}, "unknown key schedule.gamma; valid keys:"),
         ({"schedule": {"name": "cosine", "warmup_step": 1}}, "unknown key schedule.warmup_step; did you mean"),
         (
             {"schedule": {"name": "cosine", "warmup_steps": -1}},
@@ -310,7 +313,7 @@ def test_round_trip(text: str) -> None:
         ({"training": {"workers": -1}}, "training.workers must be an integer >= 0; got -1."),
         (
             {"training": {"virtual_workers": 8}, "strategy": "gossip"},
-            "training.virtual_workers gives the same result on any number of workers, which Gossip cannot.",
+            "Gossip does not support virtual_workers",
         ),
         ({"strategy": "ring"}, "strategy.name must be"),
         ({"strategy": {"name": "tree_aggregate", "depth": -1}}, "strategy.depth must be an integer >= 0"),
@@ -326,8 +329,8 @@ def test_refused(sections: dict[str, Any], sentence: str) -> None:
 
 def test_one_source_of_validation_rows() -> None:
     data = {"train": "t", "features": ["x"], "label": "y", "valid": "v"}
-    assert "data.valid and data.valid_fraction exclude each other" in refusal(data=data | {"valid_fraction": 0.1})
-    assert "data.valid and data.valid_column exclude each other" in refusal(data=data | {"valid_column": "v"})
+    assert "data.valid and data.valid_fraction cannot be combined" in refusal(data=data | {"valid_fraction": 0.1})
+    assert "data.valid and data.valid_column cannot be combined" in refusal(data=data | {"valid_column": "v"})
 
 
 def test_synthetic_rows_need_no_path() -> None:
@@ -376,20 +379,20 @@ def test_overrides(write, override: str, attribute: str, expected: Any) -> None:
 @pytest.mark.parametrize(
     ("overrides", "expected", "told"),
     [
-        (["strategy.name=allreduce"], {"name": "allreduce"}, "left out strategy.depth, which"),
+        (["strategy.name=allreduce"], {"name": "allreduce"}, "ignoring strategy.depth, which"),
         (
             ["strategy.name=allreduce", "strategy.bucket_mb=2"],
             {"name": "allreduce", "bucket_mb": 2.0},
             "strategy.depth",
         ),
-        (["optimizer.name=adam"], {"lr": 0.1, "weight_decay": 1e-4}, "left out optimizer.momentum, optimizer.nesterov"),
-        (["schedule.name=cosine"], {"name": "cosine", "warmup_epochs": 1.0}, "left out schedule.every, schedule.gamma"),
-        (["loss.name=mse"], {"name": "mse"}, "left out loss.class_weights, loss.label_smoothing"),
-        (["model.name=lenet5"], {"name": "lenet5", "weights": "/w"}, "left out model.hidden, model.dropout"),
+        (["optimizer.name=adam"], {"lr": 0.1, "weight_decay": 1e-4}, "ignoring optimizer.momentum, optimizer.nesterov"),
+        (["schedule.name=cosine"], {"name": "cosine", "warmup_epochs": 1.0}, "ignoring schedule.every, schedule.gamma"),
+        (["loss.name=mse"], {"name": "mse"}, "ignoring loss.class_weights, loss.label_smoothing"),
+        (["model.name=lenet5"], {"name": "lenet5", "weights": "/w"}, "ignoring model.hidden, model.dropout"),
         (
             ['model.layers=["relu"]'],
             {"layers": [{"kind": "relu"}], "weights": "/w"},
-            "left out model.hidden, model.drop",
+            "ignoring model.hidden, model.drop",
         ),
         (["optimizer.name=sgd"], {"momentum": 0.9, "lr": 0.1}, ""),
     ],
@@ -452,10 +455,10 @@ def test_later_overrides_win(write) -> None:
     ("override", "message"),
     [
         ("training.epochs", '--set needs section.key=value; got "training.epochs".'),
-        ("epochs=3", '--set needs section.key=value; got "epochs=3".'),
+        ("epochs=3", '--set needs section.key=value; got "epochs=...".'),
         (".epochs=3", "--set needs section.key=value"),
         ("training.=3", "--set needs section.key=value"),
-        ("model.name.x=3", 'model.name is "mlp", not a table of keys.'),
+        ("model.name.x=3", 'model.name must be a table to have nested keys; got "mlp".'),
         ("output.model=3", "--set: output.model must be a path; got 3."),
         ("training.epochs=ten", "training.epochs must be an integer"),
         ("training.epoch=3", "unknown key training.epoch; did you mean training.epochs?"),
@@ -605,9 +608,9 @@ def test_no_code_runs_that_was_not_allowed(write) -> None:
         ({"function": "broken:net"}, "model.function names the module broken, which cannot be imported (ZeroDivisionE"),
         (
             {"function": "my_net:nett"},
-            "model.function names no function: my_net has none of the name nett. Did you mean",
+            "model.function was not found: the module my_net has no function nett. Did you mean",
         ),
-        ({"function": "my_net:number"}, "model.function names no function: my_net has none of the name number."),
+        ({"function": "my_net:number"}, "model.function was not found: the module my_net has no function number."),
         ({"function": "my_net:lists", "units": 2}, "model.names is required: a table."),
         ({"function": "my_net:lists", "units": 2, "names": {}}, "model.units must be a list of integers; got 2."),
         ({"function": "my_net:net"}, "model.units is required: an integer."),
@@ -716,7 +719,7 @@ def test_links_are_read_as_a_measurement_writes_them(tmp_path: Path, name: str) 
         ("l.toml", "[within]\n", "between is required: a table."),
         ("l.toml", "[between]\ngbits = 1\n", "unknown key between.gbits; did you mean between.gbit_s?"),
         ("l.json", '{"between": {"alpha_us": 0}}', "between.alpha_us must be a number > 0; got 0."),
-        ("l.json", "[]", "must be an object of keys; got []."),
+        ("l.json", "[]", "must contain a JSON object; got []."),
         ("l.json", "between", "is not JSON: Expecting value: line 1 column 1 (char 0)."),
     ],
 )

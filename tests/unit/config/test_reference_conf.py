@@ -7,10 +7,9 @@ from dataclasses import fields, is_dataclass
 from pathlib import Path
 from typing import get_type_hints
 
-import tomllib
-
+from sparkdl.codec import list_keys, split_union
 from sparkdl.config import Config, from_dict, to_dict
-from sparkdl.config.schema import arms, slots
+from sparkdl.versions import tomllib
 
 REFERENCE = Path(__file__).resolve().parents[3] / "conf" / "reference.toml"
 
@@ -32,6 +31,6 @@ def test_the_reference_names_every_key() -> None:
     }
     hints = get_type_hints(Config)
     for section in fields(Config):
-        kind = next(iter(arms(hints[section.name])))
+        kind = next(iter(split_union(hints[section.name])))
         if is_dataclass(kind) and section.name != "model":
-            assert set(slots(kind)) == named[section.name], section.name  # type: ignore[arg-type]
+            assert set(list_keys(kind)) == named[section.name], section.name  # type: ignore[arg-type]

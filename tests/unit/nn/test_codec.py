@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 
 import numpy as np
 import pytest
-import tomllib
 
 from sparkdl._typing import Array, Shape
 from sparkdl.nn import (
@@ -20,6 +19,7 @@ from sparkdl.nn import (
     Dense,
     Dropout,
     Flatten,
+    HardSwish,
     HeNormal,
     Layer,
     Orthogonal,
@@ -31,6 +31,7 @@ from sparkdl.nn import (
 )
 from sparkdl.nn.codec import decode_layer, decode_loss, encode
 from sparkdl.nn.losses.basic import Huber
+from sparkdl.versions import tomllib
 
 
 @dataclass(frozen=True)
@@ -105,25 +106,24 @@ def test_numpy_scalars_become_plain_numbers() -> None:
     [
         ({"kind": "conv2"}, r"layer: unknown kind 'conv2'\. Did you mean 'conv2d'\?"),
         ({"kind": "Dense", "units": 1}, r"unknown kind 'Dense'\. Did you mean 'dense'\?"),
-        ({"kind": "zzz"}, r"unknown kind 'zzz'\. Known: .*, affine, .*, tanh"),
+        ({"kind": "zzz"}, r"unknown kind 'zzz'\. Available kinds: .*, affine,"),
         ({"kind": "zeros"}, r"layer: unknown kind 'zeros'"),
         ({"kind": "mse"}, r"layer: unknown kind 'mse'"),
         ({"kind": "os.system"}, r"layer: unknown kind 'os\.system'"),
-        ({"kind": "dense", "unit": 3}, r"layer: dense has no field 'unit'\. Did you mean 'units'\?"),
-        ({"kind": "relu", "slope": 3}, r"layer: relu has no field 'slope'\. Known: none\."),
-        ({"kind": "dense"}, r"layer: dense needs units"),
+        ({"kind": "dense", "unit": 3}, r"unknown key layer\.unit; did you mean layer\.units\?"),
+        ({"kind": "relu", "slope": 3}, r"unknown key layer\.slope; valid keys: none\."),
+        ({"kind": "dense"}, r"layer\.units is required"),
         ({"kind": "dense", "units": 0}, r"layer: Dense\(units=0\)"),
         ({"kind": "dense", "units": 2, "init": {"kind": "he"}}, r"layer\.init: unknown kind 'he'"),
         ({"kind": "sequential", "layers": [{"kind": "relu"}, {"kind": "rel"}]}, r"layer\.layers\[1\]: .*'relu'"),
         (
             {"kind": "sequential", "layers": [{"kind": "residual", "body": {}}]},
-            r"layer\.layers\[0\]\.body: must be a table",
+            r"layer\.layers\[0\]\.body\.kind is required",
         ),
         ({"kind": "sequential", "layers": 3}, r"layer: Sequential takes a list of layers; got 3"),
-        ({"units": 3}, r'must be a table with a "kind"'),
-        ({"kind": 3}, r'must be a table with a "kind"'),
-        ("relu", r'must be a table with a "kind", one of .*; got \'relu\''),
-        (None, r'must be a table with a "kind"'),
+        ({"units": 3}, r"layer\.kind is required"),
+        ({"kind": 3}, r"layer\.kind must be one of"),
+        (None, "layer must be a name or a dict; got None"),
     ],
 )
 def test_refusals_name_the_place_and_the_nearest(data: object, message: str) -> None:
@@ -168,25 +168,25 @@ def test_a_class_of_one_s_own_may_be_called_like_another() -> None:
 @pytest.mark.parametrize(
     ("data", "message"),
     [
-        ({"kind": "my_layers:Twist"}, r"layer: Twist is a class of your own, from the module my_layers, which this"),
-        ({"kind": "sequential", "layers": [{"kind": "__main__:Twist"}]}, r"layers\[0\]: Twist .* a notebook or a main"),
-        ({"kind": "subprocess:Popen"}, "Popen is a class of your own"),
-        ({"kind": f"{__name__}:json"}, "json is a class of your own"),
-        ({"kind": "sparkdl.nn.losses.basic:MSE"}, "MSE is a class of your own"),  # a loss is no layer
+        ({"kind": "my_layers:Twist"}, r"layer: the custom class 'Twist' from the module my_layers is not defined"),
+        ({"kind": "sequential", "layers": [{"kind": "__main__:Twist"}]}, r"layers\[0\]: .*'Twist' from a notebook"),
+        ({"kind": "subprocess:Popen"}, "custom class 'Popen'"),
+        ({"kind": f"{__name__}:json"}, "custom class 'json'"),
+        ({"kind": "sparkdl.nn.losses.basic:MSE"}, "custom class 'MSE'"),  # a loss cannot be loaded as a layer
     ],
     ids=str,
 )
 def test_a_class_that_the_session_does_not_know_is_named(data: dict[str, object], message: str) -> None:
     with pytest.raises(ValueError, match=message) as caught:
         decode_layer(data)
-    assert "Import its module, or run the code that defines it, and load again." in str(caught.value)
+    assert "Import or define it before loading" in str(caught.value)
 
 
 @pytest.mark.parametrize(
     ("obj", "message"),
     [
-        (Dense(2, init=lambda rng, shape: np.zeros(shape)), r"dense\.init = <function .* cannot be written"),
-        (Sequential([Scale(np.ones(2))]), r"scale\.factor = array"),  # type: ignore[arg-type]
+        (Dense(2, init=lambda rng, shape: np.zeros(shape)), r"Dense\.init: <function .* cannot be written"),
+        (Sequential([Scale(np.ones(2))]), r"Scale\.factor: array"),  # type: ignore[arg-type]
         (object(), r"builtins\.object cannot be written as data: it is not a dataclass"),
         (3, r"builtins\.int cannot be written"),
     ],
@@ -199,3 +199,25 @@ def test_what_data_cannot_hold_is_refused(obj: object, message: str) -> None:
 
 def test_a_loss_is_written_like_a_layer() -> None:
     assert encode(MSE()) == {"kind": "mse"}
+
+
+@pytest.mark.parametrize(
+    ("kind", "legacy"), [("hard_swish", True), ("__main__:HardSwish", False), (f"{__name__}:HardSwish", False)]
+)
+def test_custom_layer_never_loads_as_builtin_of_same_name(kind: str, legacy: bool) -> None:
+    assert decode_layer({"kind": "hard_swish"}) == HardSwish()
+    data = {"kind": "sequential", "layers": [{"kind": "relu"}, {"kind": kind}]}
+    with pytest.raises(ValueError, match=r"load\(path, layers=\{'hard_swish': YourClass\}\)"):
+        decode_layer(data, legacy=legacy)
+    assert decode_layer(data, {"hard_swish": Scale}, legacy=legacy) == Sequential([ReLU(), Scale()])
+
+
+def test_legacy_custom_class_is_taken_from_list_or_from_defined_classes() -> None:
+    older, newer = (dataclass(frozen=True)(type("Expand", (Scale,), {"__module__": __name__})) for _ in range(2))
+    assert type(decode_layer({"kind": "expand"}, legacy=True)) is newer
+    assert type(decode_layer({"kind": "expand"}, [older], legacy=True)) is older
+
+
+def test_missing_legacy_loss_names_the_losses_argument() -> None:
+    with pytest.raises(ValueError, match=r"load\(path, losses=\{'standardized'"):
+        decode_loss({"kind": "standardized"}, legacy=True)

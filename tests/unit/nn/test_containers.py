@@ -123,14 +123,14 @@ class Reduce(Layer):
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: Sequential([Dense]), r"Sequential is made of layers; got .*Write Dense\(\)\?"),
-        (lambda: Sequential(["relu"]), "Sequential is made of layers; got 'relu'"),
+        (lambda: Sequential([Dense]), r"Sequential accepts only Layer instances; got .*Write Dense\(\)\?"),
+        (lambda: Sequential(["relu"]), "Sequential accepts only Layer instances; got 'relu'"),
         (lambda: Sequential(Dense(1)), r"takes a list of layers; got Dense\(.*Write Sequential\(\[\.\.\.\]\)"),
         (lambda: Sequential(3), "takes a list of layers; got 3"),
-        (lambda: Residual(ReLU), r"Residual is made of layers; got .*Write ReLU\(\)\?"),
-        (lambda: Residual(ReLU(), "x"), "Residual is made of layers; got 'x'"),
+        (lambda: Residual(ReLU), r"Residual accepts only Layer instances; got .*Write ReLU\(\)\?"),
+        (lambda: Residual(ReLU(), "x"), "Residual accepts only Layer instances; got 'x'"),
         (lambda: Concat([]), "Concat needs at least one branch"),
-        (lambda: Concat([None]), "Concat is made of layers; got None"),
+        (lambda: Concat([None]), "Concat accepts only Layer instances; got None"),
     ],
 )
 def test_only_layers_are_taken(make: type, message: str) -> None:

@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-import tomllib
 
 from sparkdl._typing import Array
 from sparkdl.nn import (
@@ -35,6 +34,7 @@ from sparkdl.nn import (
     for_inference,
     summary,
 )
+from sparkdl.versions import tomllib
 
 RNG = np.random.default_rng(91)
 
@@ -222,8 +222,8 @@ D3 = Node("a", "input", Dense(3))
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: Node("", "x"), "a name is a text without a slash"),
-        (lambda: Node("a/b", "x"), "a name is a text without a slash"),
+        (lambda: Node("", "x"), "name must be a non-empty string without a slash"),
+        (lambda: Node("a/b", "x"), "name must be a non-empty string without a slash"),
         (lambda: Node("a", ()), "Node 'a' needs at least one input"),
         (
             lambda: Node("a", "x", merge="mean"),
@@ -233,15 +233,15 @@ D3 = Node("a", "input", Dense(3))
         (lambda: Node("a", "x", "dense"), "give either a layer or the name"),  # type: ignore[arg-type]
         (lambda: Graph([], "input"), "needs nodes and outputs"),
         (lambda: Graph([D3], ()), "needs nodes and outputs"),
-        (lambda: Graph([D3, D3], "a"), "'a' names two values"),
-        (lambda: Graph([D3], "b"), "Graph gives out 'b', which is not there yet; known so far: input, a"),
+        (lambda: Graph([D3, D3], "a"), "'a' is used twice"),
+        (lambda: Graph([D3], "b"), "Graph outputs 'b', which is not defined earlier; available names: input, a"),
         (
             lambda: Graph([Node("a", "b", Dense(1)), Node("b", "input")], "b"),
-            "Node 'a' reads 'b', which is not there yet",
+            "Node 'a' reads 'b', which is not defined earlier",
         ),
         (
             lambda: Graph([Node("a", "input"), Node("b", "a", shares="a")], "b"),
-            "shares the layer of 'a'.*known so far: none",
+            "shares the layer of 'a'.*available names: none",
         ),
         (lambda: Graph([D3, Node("b", "input")], "b"), "nothing reads node 'a'"),
     ],

@@ -32,7 +32,9 @@ class Absolute(nn.Loss):
 def test_what_is_missing_is_named() -> None:
     with pytest.raises(TypeError) as layer:
         Double()  # type: ignore[abstract]
-    assert str(layer.value) == ("Double lacks def out_shape(self, in_shape): define it as help(sparkdl.nn.Layer) says.")
+    assert str(layer.value) == (
+        "Double lacks def out_shape(self, in_shape). See help(sparkdl.nn.Layer) for the interface."
+    )
     with pytest.raises(TypeError) as loss:
         Absolute(2.0)  # type: ignore[abstract]
     assert str(loss.value) == (

@@ -229,7 +229,7 @@ def test_models_travel_small() -> None:
     ids=["last", "nested", "only", "sigmoid"],
 )
 def test_a_link_before_a_loss_from_logits_is_refused(net: Layer, loss: Loss) -> None:
-    with pytest.raises(ValueError, match=r"takes logits.*the net ends in S.*Leave that layer out"):
+    with pytest.raises(ValueError, match=r"takes logits.*the net ends in S.*Remove that layer"):
         Model(net, loss, (3,))
 
 

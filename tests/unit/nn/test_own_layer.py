@@ -108,15 +108,15 @@ def test_a_layer_is_checked_before_it_is_trained() -> None:
         nn.check_layer(flawed(out_shape=lambda self, in_shape: (5,)), (3,))
     with pytest.raises(ValueError, match=r"dx of shape \(\); with 4 samples it must be \(4, 3\)"):
         nn.check_layer(flawed(backward=lambda *_: None), (3,))
-    with pytest.raises(ValueError, match="backward returns dx by which the outputs change by"):
+    with pytest.raises(ValueError, match="Gradient check failed for the input gradient dx"):
         nn.check_layer(flawed(backward=lambda self, p, cache, dy, g, ctx: 2 * dy @ p["W"].T), (3,))
-    with pytest.raises(ValueError, match=r'backward adds to g\["b"\] a gradient by which'):
+    with pytest.raises(ValueError, match=r'Gradient check failed for g\["b"\]'):
         nn.check_layer(Affine(4, lambda g, dW, db: in_place(g, dW, db / 4)), (3,))
 
 
 def test_names_of_other_packages_lead_to_those_here() -> None:
     for name, here in (("Linear", "Dense"), ("Conv2d", "Conv2D"), ("CrossEntropyLoss", "SoftmaxCrossEntropy")):
-        with pytest.raises(AttributeError, match=f"no attribute '{name}'; here it is nn.{here}"):
+        with pytest.raises(AttributeError, match=f"no attribute '{name}'; use nn.{here}"):
             getattr(nn, name)
     with pytest.raises(AttributeError, match=r"no attribute 'Nothing'$"):
         nn.Nothing  # type: ignore[attr-defined]  # noqa: B018

@@ -136,7 +136,7 @@ def test_what_does_not_match_is_named() -> None:
     with pytest.raises(ValueError, match=r"The state dict has no layer1.2.bn1.bias. Is it of another depth"):
         from_torchvision(layout, state_of(CASES["resnet18"][2]))
     shallow = layout_of("resnet18")
-    with pytest.raises(ValueError, match=r"holds layer1.2.bn1.bias, which the network has not"):
+    with pytest.raises(ValueError, match=r"holds layer1.2.bn1.bias, which the network lacks"):
         from_torchvision(shallow, state_of(CASES["resnet34"][2]))
     other = layout_of("densenet121", 32)
     with pytest.raises(ValueError, match=r"concat_3/sequential_1/batch_norm_0 has no counterpart"):

@@ -65,7 +65,7 @@ def test_a_layer_deep_inside_is_chosen_with_all_it_holds() -> None:
 
 
 def test_a_pattern_that_matches_nothing_is_refused() -> None:
-    with pytest.raises(ValueError, match=r"'cnov\*' matches no parameter. The layers that have some are conv2d_0, "):
+    with pytest.raises(ValueError, match=r"'cnov\*' matches no parameter. Layers with parameters: conv2d_0, "):
         matching(NAMES, ["cnov*"])
 
 
@@ -184,7 +184,7 @@ SEVERAL_HEADS = ("deepfm", "wide_deep")  # whose logits are added
 def test_networks_of_the_zoo_take_another_head(case: NetworkCase) -> None:
     net, other = ZOO[case.id](case.in_shape, case.classes), ZOO[case.id](case.in_shape, 7)
     if case.id in SEVERAL_HEADS:
-        with pytest.raises(ValueError, match="Build the net with the head"):
+        with pytest.raises(ValueError, match="Build the network with the new head"):
             nn.replace_head(net, 7)
     else:
         assert nn.replace_head(net, 7) == other

@@ -13,7 +13,6 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
-import tomllib
 
 import sparkdl
 from sparkdl import nn
@@ -34,6 +33,7 @@ from sparkdl.tuning import (
 )
 from sparkdl.tuning.journal import TrialRecord
 from sparkdl.tuning.settings import TrialSettings
+from sparkdl.versions import tomllib
 from tests.support.reference import blobs
 from tests.support.search_cases import SPACE, SPEC, fragile
 
@@ -197,7 +197,7 @@ def test_the_folder_of_another_search_is_refused(tmp_path: Path) -> None:
         ({"optimizer.lr": Uniform(-1, 1)}, {}, "optimizer.lr must be a number > 0; got -1"),
         ({"training.batch_size": Uniform(1, 9)}, {}, "training.batch_size must be an integer >= 1; got 1.0"),
         ({"model.units": [8]}, {}, "unknown key model.units"),
-        ({"model.units": [8]}, {"net": fragile}, "unknown key model.units; known are how"),
+        ({"model.units": [8]}, {"net": fragile}, "unknown key model.units; valid keys: how"),
         ({"model.units": [8]}, {"net": nn.Dense(3)}, "this one is built"),
         ({"loss.label_smoothing": [0.1]}, {}, "set tune.monitor"),
         ({}, {}, "names nothing to try"),

@@ -11,10 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sparkdl.config.places import Where, resolve_path, show
-from sparkdl.config.schema import PATH, Codec, Inline, Named, Schema
+from sparkdl.codec import Codec, Inline, Named, Schema, Where, format_value, resolve_path
 from sparkdl.errors import ConfigError
-from sparkdl.fields import FRACTION, POSITIVE, Interval
+from sparkdl.fields import FRACTION, PATH, POSITIVE, Interval
 
 COUNT = Interval(1, float("inf"), "[)", integer=True)
 
@@ -139,7 +138,7 @@ def test_defaults_and_plain_values() -> None:
         ({"clip_norm": -1}, "t.clip_norm must be a number > 0; got -1."),
         ({"seed": -1}, "t.seed must be an integer >= 0; got -1."),
         ({"hidden": 1}, "unknown key t.hidden;"),
-        ({"inner": {}}, "unknown key t.inner; known are count, seed, clip_norm, clip_value, rate, flag, text,"),
+        ({"inner": {}}, "unknown key t.inner; valid keys: count, seed, clip_norm, clip_value, rate, flag, text,"),
         ({"counts": 2}, "unknown key t.counts; did you mean t.count?"),
         ({"figure": 1}, "t.figure must be a name or a table; got 1."),
         ({"figure": {"radius": 1}}, 't.figure.kind is required: one of "circle", "group".'),
@@ -148,7 +147,7 @@ def test_defaults_and_plain_values() -> None:
         ({"figure": {"kind": "circle", "radius": "x"}}, 't.figure.radius must be a number; got "x".'),
         ({"figure": {"kind": "circle", "radius": -1.0}}, "t.figure.radius must not be negative; got -1.0."),
         ({"figure": "group"}, "t.figure.members is required: a list of values."),
-        ({"figures": ["circle", {"kind": "circle", "r": 1}]}, "unknown key t.figures[1].r; known are radius."),
+        ({"figures": ["circle", {"kind": "circle", "r": 1}]}, "unknown key t.figures[1].r; valid keys: radius."),
         ({"figure": {"kind": "group", "members": [], "cut": 2}}, "t.figure.cut must be a name or a table; got 2."),
     ],
     ids=str,
@@ -223,8 +222,8 @@ def test_codec() -> None:
 
 
 def test_long_values_are_cut() -> None:
-    assert len(show("x" * 1000)) == 80
-    assert show({"a": [1, "b", True]}) == '{a = [1, "b", true]}'
+    assert len(format_value("x" * 1000)) == 80
+    assert format_value({"a": [1, "b", True]}) == '{a = [1, "b", true]}'
 
 
 plain = st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=5) | st.dates()

@@ -1,0 +1,144 @@
+"""Derive configuration keys and their descriptions from the annotations of a dataclass."""
+
+from __future__ import annotations
+
+import math
+import types
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import MISSING, Field, fields, is_dataclass
+from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
+
+from sparkdl.codec.location import format_choices
+from sparkdl.fields import PATH, Interval
+
+LISTS, MAPPINGS, UNIONS = (tuple, list, Sequence), (dict, Mapping), (Union, types.UnionType)
+NOUNS: dict[Any, tuple[str, str]] = {
+    Any: ("a value", "values"),
+    bool: ("true or false", "booleans"),
+    float: ("a number", "numbers"),
+    int: ("an integer", "integers"),
+    str: ("a string", "strings"),
+}
+
+
+class Inline(NamedTuple):
+    """Annotation marker that flattens the keys of a nested dataclass into its parent's section.
+
+    Dataclasses nested deeper get a prefix: with `settings: Annotated[Training, Inline()]`, the field
+    `Training.clip.norm` is read from the key `clip_norm`.
+
+    Args:
+        without: Fields that cannot be set from a configuration.
+    """
+
+    without: tuple[str, ...] = ()
+
+
+class ConfigKey(NamedTuple):
+    """The dataclass field behind a configuration key.
+
+    Args:
+        path: Attribute names that lead from the outermost object to the field.
+        kind: The field's annotation, including its allowed interval.
+        required: Whether the field has no default.
+    """
+
+    path: tuple[str, ...]
+    kind: Any
+    required: bool
+
+
+def list_keys(cls: type) -> dict[str, ConfigKey]:
+    """Return the configuration keys of a dataclass, in field order."""
+    return dict(_walk_fields(cls, (), "", None))
+
+
+def get_default(field: Field[Any]) -> Any:
+    """Return the default value of a dataclass field, or `dataclasses.MISSING` if it has none."""
+    return field.default if field.default_factory is MISSING else field.default_factory()
+
+
+def split_annotated(kind: Any) -> tuple[Any, tuple[Any, ...]]:
+    """Split `Annotated[X, *markers]` into `(X, markers)`. Any other annotation has no markers."""
+    return (kind.__origin__, kind.__metadata__) if get_origin(kind) is Annotated else (kind, ())
+
+
+def split_union(kind: Any) -> tuple[Any, ...]:
+    """Return the members of a union other than None, or `(kind,)` if the annotation is not a union.
+
+    Members other than Literals inherit the union's `Annotated` markers.
+    """
+    plain, markers = split_annotated(kind)
+    if get_origin(plain) not in UNIONS:
+        return (kind,)
+    members = (member for member in get_args(plain) if member is not type(None))
+    return tuple(Annotated[(m, *markers)] if markers and get_origin(m) is not Literal else m for m in members)
+
+
+def describe_type(kind: Any, *, python: bool = False) -> str:
+    """Describe an annotation for an error message, such as "an integer >= 1". `python` selects Python's terms."""
+    plain, markers = split_annotated(kind)
+    origin, args = get_origin(plain), get_args(plain)
+    if origin in UNIONS:
+        return " or ".join(dict.fromkeys(describe_type(member, python=python) for member in split_union(kind)))
+    if origin is Literal:
+        return format_choices(args, python=python)
+    if origin in LISTS:
+        item, markers = split_annotated(args[0])
+        plural = NOUNS.get(item, ("", "tables" if is_dataclass(item) and not python else "values"))[1]
+        return f"a list of {'' if is_variadic(plain) else f'{len(args)} '}{plural}{_describe_bounds(markers)}"
+    if python and plain is bool:
+        return "True or False"
+    if python and plain not in NOUNS:
+        return f"a dict or an instance of {plain.__name__}" if isinstance(plain, type) and not origin else "a dict"
+    return ("a path" if PATH in markers else NOUNS.get(plain, ("a table", ""))[0]) + _describe_bounds(markers)
+
+
+def matches_outer_type(plain: Any, value: Any) -> bool:
+    """Return whether a value has the annotation's type, without looking at its items."""
+    origin = get_origin(plain)
+    if plain in (int, float):
+        return isinstance(value, int if plain is int else (int, float)) and not isinstance(value, bool)
+    if plain in (bool, str):
+        return isinstance(value, plain)
+    if origin is Literal:
+        return any(type(value) is type(arg) and value == arg for arg in get_args(plain))
+    if origin in LISTS:
+        return isinstance(value, list | tuple) and (is_variadic(plain) or len(value) == len(get_args(plain)))
+    if isinstance(plain, type) and is_dataclass(plain):
+        return isinstance(value, (Mapping, plain))
+    return isinstance(value, Mapping) or origin not in MAPPINGS
+
+
+def is_variadic(plain: Any) -> bool:
+    """Return whether a sequence annotation allows any length, unlike `tuple[int, int]`."""
+    return get_origin(plain) is not tuple or get_args(plain)[-1] is Ellipsis
+
+
+def _walk_fields(
+    cls: type, path: tuple[str, ...], prefix: str, inline: Inline | None
+) -> Iterator[tuple[str, ConfigKey]]:
+    hints = get_type_hints(cls, include_extras=True)
+    for f in fields(cls):
+        if not f.init or (inline and f.name in inline.without):
+            continue
+        kind, field_path = hints[f.name], (*path, f.name)
+        plain, markers = split_annotated(kind)
+        if marker := next((m for m in markers if isinstance(m, Inline)), None):
+            yield from _walk_fields(plain, field_path, prefix, marker)
+        elif inline and isinstance(plain, type) and is_dataclass(plain):
+            yield from _walk_fields(plain, field_path, f"{prefix}{f.name}_", inline)
+        else:
+            within = f.metadata.get("within")
+            required = f.default is MISSING and f.default_factory is MISSING
+            yield prefix + f.name, ConfigKey(field_path, Annotated[kind, within] if within else kind, required)
+
+
+def _describe_bounds(markers: Iterable[Any]) -> str:
+    """Describe the Interval markers as a suffix such as " >= 1" or " > 0 and < 1"."""
+    bounds = []
+    for m in markers:
+        if isinstance(m, Interval):
+            low, high = (">=", ">")[m.ends[0] == "("], ("<=", "<")[m.ends[1] == ")"]
+            bounds += [f"{sign} {end:,.15g}" for sign, end in ((low, m.low), (high, m.high)) if math.isfinite(end)]
+    return f" {' and '.join(bounds)}" if bounds else ""

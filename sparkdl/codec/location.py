@@ -1,0 +1,167 @@
+"""The location of a value in a configuration, and error messages that name it."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import re
+from collections.abc import Collection, Iterable, Mapping
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+from sparkdl._text import find_closest
+from sparkdl.credentials import redact, redact_text
+from sparkdl.errors import ConfigError
+from sparkdl.limits import MAX_CONFIG_DEPTH
+
+log = logging.getLogger(__name__)
+
+URI = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:")
+MAX_SHOWN_CHARS = 80
+SUGGESTION_CUTOFF = 0.5  # minimum similarity for a "did you mean" hint
+
+
+class Overridden(NamedTuple):
+    """A section's original contents in the file, and the keys that `--set` overrides changed."""
+
+    file: Mapping[str, Any]
+    keys: set[str]
+
+
+class Where(NamedTuple):
+    """The location of a value in a configuration. Its methods build errors that name this location.
+
+    Args:
+        source: File name or other prefix for error messages. May be empty.
+        key: Dotted key of the value, such as "model.layers[0].units".
+        folder: Base directory for relative paths.
+        allow_code: Modules that the configuration may import.
+        overridden: Sections changed by `--set` overrides, by dotted key.
+        python: Whether the value came from Python code, so that errors use Python's syntax instead of TOML's.
+    """
+
+    source: str
+    key: str = ""
+    folder: str = ""
+    allow_code: Collection[str] = ()
+    overridden: Mapping[str, Overridden] = MappingProxyType({})
+    python: bool = False
+
+    @property
+    def mapping_noun(self) -> str:
+        """The term for a mapping in messages: "a dict" in Python, "a table" in TOML."""
+        return "a dict" if self.python else "a table"
+
+    def at(self, name: str | int) -> Where:
+        """Return the location of a child key or list index."""
+        key = f"{self.key}[{name}]" if isinstance(name, int) else f"{self.key}.{name}".removeprefix(".")
+        return self._replace(key=key)
+
+    def error(self, text: str) -> ConfigError:
+        """Build the error "SOURCE: KEY text"."""
+        return self._build_error(f"{self.key} {text}")
+
+    def must_be(self, rule: str, value: Any, hint: str = "") -> ConfigError:
+        """Build the error "KEY must be rule; got value.", followed by `hint`. Credentials are masked."""
+        masked = redact(value, self.key)
+        if self.key.rpartition(".")[2] == "options" and not isinstance(value, Mapping | int | float):
+            masked = "***"  # malformed options have no keys by which to recognize a credential
+        return self.error(f"must be {rule}; got {format_value(masked, python=self.python)}.{hint}")
+
+    def required(self, rule: str) -> ConfigError:
+        """Build the error for a missing key. `rule` describes the expected value."""
+        return self.error(f"is required: {rule}.")
+
+    def unknown(self, name: str, known: Iterable[str]) -> ConfigError:
+        """Build the error for the unknown child key `name`, suggesting the closest of the `known` keys."""
+        keys = list(known)
+        closest = find_closest(name, keys, cutoff=SUGGESTION_CUTOFF)
+        hint = f"did you mean {self.at(closest).key}?" if closest else f"valid keys: {', '.join(keys) or 'none'}."
+        return self._build_error(f"unknown key {self.at(name).key}; {hint}")
+
+    def not_one_of(self, options: Iterable[str], value: Any) -> ConfigError:
+        """Build the error for a value that is not among `options`, suggesting the closest option."""
+        choices = list(options)
+        closest = find_closest(str(value), choices, cutoff=SUGGESTION_CUTOFF)
+        hint = f" Did you mean {format_value(closest, python=self.python)}?" if closest else ""
+        return self.must_be(format_choices(choices, python=self.python), value, hint)
+
+    def wrap_error(self, error: Exception, keys: Iterable[str]) -> ConfigError:
+        """Add this location to a constructor's error. A leading field name from `keys` becomes a dotted key."""
+        text = str(error).removeprefix(f"{self.key}.")
+        if text.partition(" ")[0].partition(".")[0] in keys or not self.key:
+            return self._build_error(self.at(text).key)
+        return self._build_error(f"{self.key}: {error}" if self.python else f"[{self.key}] {error}")
+
+    def check_depth(self, value: Any) -> None:
+        """Raise ConfigError if mappings and lists are nested more than MAX_CONFIG_DEPTH levels deep."""
+        stack = [(value, self, 0)]
+        while stack:
+            item, where, depth = stack.pop()
+            if depth > MAX_CONFIG_DEPTH:
+                raise where.too_deep()
+            if isinstance(item, Mapping | list | tuple):
+                children = item.items() if isinstance(item, Mapping) else enumerate(item)
+                stack += [(child, where.at(name), depth + 1) for name, child in children]
+
+    def too_deep(self) -> ConfigError:
+        """Build the error for a value that exceeds the nesting limit."""
+        return self._build_error(
+            f"{_shorten(self.key)} is nested more than {MAX_CONFIG_DEPTH} levels deep. Flatten the configuration."
+        )
+
+    def drop_stale_keys(
+        self, table: Mapping[str, Any], tag: str, known: Collection[str], old: Collection[str] | None = None
+    ) -> dict[str, Any]:
+        """Drop the keys that the file set for a class that an override has replaced, and log a warning.
+
+        For example, `--set optimizer.name=adam` drops the `momentum` that the file set for SGD.
+
+        Args:
+            table: The section after applying the overrides.
+            tag: The key that names the class.
+            known: Keys of the new class.
+            old: Keys of the replaced class. None means all keys in the file's section.
+        """
+        original = self.overridden.get(self.key)
+        if original is None or original.file.get(tag) == table.get(tag):
+            return dict(table)
+        unused = {*original.file} - original.keys - {*known, tag}
+        dropped = [key for key in table if key in unused and (old is None or key in old)]
+        if dropped:
+            keys = ", ".join(self.at(key).key for key in dropped)
+            log.warning("%s: ignoring %s, which %s does not accept", self.source, keys, format_value(table.get(tag)))
+        return {key: value for key, value in table.items() if key not in dropped}
+
+    def _build_error(self, text: str) -> ConfigError:
+        return ConfigError(redact_text(f"{self.source}: {text}" if self.source else text))
+
+
+def resolve_path(path: str, folder: str) -> str:
+    """Resolve a relative path against `folder`. Absolute paths and URIs are returned unchanged."""
+    return path if os.path.isabs(path) or URI.match(path) else os.path.normpath(os.path.join(folder, path))
+
+
+def format_choices(options: Iterable[Any], *, python: bool = False) -> str:
+    """Format allowed values as `one of "a", "b"`."""
+    shown = [format_value(option, python=python) for option in options]
+    return shown[0] if len(shown) == 1 else f"one of {', '.join(shown)}"
+
+
+def format_value(value: Any, *, python: bool = False) -> str:
+    """Format a value for a message in TOML or Python syntax, truncated and with credentials masked."""
+    value = redact(value)
+    return _shorten(repr(value) if python else _format_toml(value))
+
+
+def _format_toml(value: Any) -> str:
+    if isinstance(value, Mapping):
+        return "{" + ", ".join(f"{key} = {_format_toml(item)}" for key, item in value.items()) + "}"
+    if isinstance(value, list | tuple):
+        return "[" + ", ".join(map(_format_toml, value)) + "]"
+    return json.dumps(value, ensure_ascii=False) if isinstance(value, str | bool) else str(value)
+
+
+def _shorten(text: str) -> str:
+    return text if len(text) <= MAX_SHOWN_CHARS else f"{text[: MAX_SHOWN_CHARS - 3]}..."

@@ -1,0 +1,285 @@
+"""Convert plain data to frozen dataclasses and back.
+
+Supported annotations are bool, int, float, str, Literal, unions, tuple, list, Sequence, Mapping[str, X], dataclasses,
+the abstract types registered with a Schema, and `Annotated[X, ...]` with an Interval, PATH or Inline. Values with any
+other annotation pass through unchanged. Errors have the form `FILE: KEY must be RULE; got VALUE.`
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import MISSING, dataclass, field, fields, is_dataclass
+from typing import Annotated, Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
+
+from sparkdl._compat import upgrade_keys
+from sparkdl.codec.annotations import (
+    LISTS,
+    MAPPINGS,
+    UNIONS,
+    ConfigKey,
+    describe_type,
+    get_default,
+    is_variadic,
+    list_keys,
+    matches_outer_type,
+    split_annotated,
+    split_union,
+)
+from sparkdl.codec.location import Where, format_choices, format_value, resolve_path
+from sparkdl.errors import ConfigError, InvalidValueError
+from sparkdl.fields import PATH, Interval
+
+T = TypeVar("T")
+
+
+class NotSerializableError(InvalidValueError):
+    """An object cannot be converted to plain data, because its class is not registered or a field holds code."""
+
+
+class Named(NamedTuple):
+    """A family of classes selected by name, written as `"adam"` or as `{"name": "adam", "lr": 0.01}`.
+
+    Args:
+        classes: The classes by name.
+        tag: The key that holds the name.
+        usual: Default name for a mapping without `tag`.
+        find_custom: Looks up a name that is not in `classes`. If given, unregistered dataclasses are written under
+            the name "module:Class".
+    """
+
+    classes: Mapping[str, Any]
+    tag: str = "name"
+    usual: str | None = None
+    find_custom: Callable[[str, Where], type] | None = None
+
+    def infer_name(self, table: Mapping[str, Any], where: Where) -> str:
+        """Return the default name. Raise ConfigError if there is none or the keys belong to other classes."""
+        if self.usual is None:
+            raise where.at(self.tag).required(format_choices(self.classes, python=where.python))
+        matching = [name for name, cls in self.classes.items() if table.keys() <= list_keys(cls).keys()]
+        if matching and self.usual not in matching:
+            raise where.at(self.tag).required(format_choices(matching, python=where.python))
+        return self.usual
+
+    def find_class(self, name: object, where: Where) -> type[Any]:
+        """Return the class with this name. Raise ConfigError if the name is unknown."""
+        if isinstance(name, str) and name in self.classes:
+            return self.classes[name]  # type: ignore[no-any-return]
+        if isinstance(name, str) and self.find_custom is not None:
+            return self.find_custom(name, where)
+        raise where.at(self.tag).not_one_of(self.classes, name)
+
+    def find_name(self, cls: type) -> str:
+        """Return the name under which a class is written. Raise NotSerializableError if it has none."""
+        if name := next((name for name, known in self.classes.items() if known is cls), None):
+            return name
+        if self.find_custom is None:
+            reason = f"it is not one of {', '.join(self.classes)}"
+        elif not is_dataclass(cls):
+            reason = "it is not a dataclass. Decorate the class with @dataclass(frozen=True)"
+        else:
+            return f"{cls.__module__}:{cls.__qualname__}"
+        raise NotSerializableError(f"{cls.__module__}.{cls.__qualname__} cannot be written as data: {reason}.")
+
+    def drop_stale_keys(self, name: str, arguments: Mapping[str, Any], where: Where) -> dict[str, Any]:
+        """Drop the arguments that the file set for a class that an override has replaced with `name`."""
+        if where.key not in where.overridden:
+            return dict(arguments)
+        old = self.classes.get(str(where.overridden[where.key].file.get(self.tag)))
+        new_keys, old_keys = list_keys(self.classes[name]), list_keys(old) if old else {}
+        table = where.drop_stale_keys({self.tag: name, **arguments}, self.tag, new_keys, old_keys)
+        return {key: value for key, value in table.items() if key != self.tag}
+
+
+class Codec(NamedTuple):
+    """Custom conversion functions for one type.
+
+    Args:
+        read: Builds the object from plain data and its location.
+        write: Converts the object to plain data.
+    """
+
+    read: Callable[[Any, Where], Any]
+    write: Callable[[Any], Any]
+
+
+@dataclass(frozen=True)
+class Schema:
+    """Converter between dataclasses and plain data (dicts, lists, numbers and strings).
+
+    Args:
+        choices: How each abstract type is represented.
+        tagged: If given, field annotations are ignored and every nested mapping must name a class of this family.
+            Saved models use this form, because a custom layer's annotations may be inexact or unresolvable.
+        omit_defaults: Whether `dump` leaves out fields that have their default value.
+    """
+
+    choices: Mapping[Any, Named | Codec] = field(default_factory=dict)
+    tagged: Named | None = field(default=None, kw_only=True)
+    omit_defaults: bool = field(default=False, kw_only=True)
+
+    def from_python(self, kind: Any, value: Any, name: str) -> Any:
+        """Convert an argument given as an object, a dict or a name. Errors use Python's terms, not TOML's.
+
+        Args:
+            kind: The expected class or annotation.
+            value: The caller's value. An instance of `kind` is returned unchanged.
+            name: The argument's name, for error messages.
+
+        Returns:
+            An instance of `kind`.
+
+        Raises:
+            ConfigError: If a key is unknown or missing, or a value is invalid.
+        """
+        where = Where("", name, python=True)
+        where.check_depth(value)
+        return self.convert(kind, upgrade_keys(value, name) if isinstance(value, Mapping) else value, where)
+
+    def build(self, cls: type[T], table: Mapping[str, Any], where: Where) -> T:
+        """Construct a dataclass from a mapping. Raise ConfigError for an unknown, missing or invalid key."""
+        keys = self._list_keys(cls)
+        for name in table:
+            if name not in keys:
+                raise where.unknown(str(name), keys)
+        values: dict[tuple[str, ...], Any] = {}
+        for name, key in keys.items():
+            if name in table:
+                values[key.path] = self.convert(key.kind, table[name], where.at(name))
+            elif key.required:
+                raise where.at(name).required(describe_type(key.kind, python=where.python))
+        return self._construct(cls, values, (), where)
+
+    def convert(self, kind: Any, value: Any, where: Where) -> Any:
+        """Convert plain data to the annotation `kind`. Raise ConfigError if the value does not match it."""
+        plain, markers = split_annotated(kind)
+        origin, args = get_origin(plain), get_args(plain)
+        if plain in type(value).__mro__ and (is_dataclass(plain) or plain in self.choices):
+            return value
+        if choice := self._find_choice(kind):
+            return self._convert_choice(choice, value, where)
+        if self.tagged and isinstance(value, Mapping):
+            return self._convert_choice(self.tagged, value, where)
+        if self.tagged and isinstance(value, list | tuple):
+            return tuple(self.convert(Any, item, where.at(i)) for i, item in enumerate(value))
+        if where.python and (origin is not None or plain in (bool, int, float, str)):
+            value = _to_builtin(value)
+        if origin in UNIONS:
+            return None if value is None and type(None) in args else self._convert_union(kind, value, where)
+        if not matches_outer_type(plain, value):
+            listed = origin in LISTS and args[0] is str and isinstance(value, str) and not {*value} & {*'["'}
+            hint = f" Write {format_value([part.strip() for part in value.split(',')])}." if listed else ""
+            raise where.must_be(describe_type(kind, python=where.python), value, hint)
+        if is_dataclass(plain):
+            return self.build(plain, value, where)  # type: ignore[arg-type]
+        if origin in LISTS:
+            kinds = args[:1] * len(value) if is_variadic(plain) else args
+            items = (self.convert(k, v, where.at(i)) for i, (k, v) in enumerate(zip(kinds, value, strict=True)))
+            return list(items) if origin is list else tuple(items)
+        if origin in MAPPINGS:
+            return {key: self.convert(args[1], item, where.at(key)) for key, item in value.items()}
+        return _convert_scalar(plain, markers, value, where)
+
+    def dump(self, value: Any, kind: Any = Any) -> Any:
+        """Convert an object to plain data that `convert` turns back into an equal object.
+
+        Raises:
+            NotSerializableError: If the object, or one nested in it, has no representation in this schema.
+        """
+        choice = next((choice for member in split_union(kind) if (choice := self._find_choice(member))), None)
+        if isinstance(choice, Codec):
+            return choice.write(value)
+        if choice is not None or (is_dataclass(value) and not isinstance(value, type)):
+            family = choice or self.tagged
+            return ({family.tag: family.find_name(type(value))} if family else {}) | self._dump_fields(value)
+        if isinstance(value, list | tuple):
+            return [self.dump(item, next(iter(get_args(split_annotated(kind)[0])), Any)) for item in value]
+        if isinstance(value, Mapping) and not self.tagged:
+            members = (split_annotated(member)[0] for member in split_union(kind))
+            item_kind = next((get_args(plain)[1] for plain in members if get_origin(plain) in MAPPINGS), Any)
+            return {key: self.dump(item, item_kind) for key, item in value.items()}
+        value = _to_builtin(value) if getattr(value, "ndim", None) == 0 else value
+        if self.tagged and not isinstance(value, bool | int | float | str | None):
+            raise NotSerializableError(f"{value!r} cannot be written as data. Use numbers, strings or dataclasses.")
+        return value
+
+    def _dump_fields(self, obj: Any) -> dict[str, Any]:
+        table: dict[str, Any] = {}
+        defaults = {f.name: get_default(f) for f in fields(obj)} if self.omit_defaults else {}
+        for name, key in self._list_keys(type(obj)).items():
+            value, default = functools.reduce(getattr, key.path, obj), defaults.get(name, MISSING)
+            if value is None and not self.tagged:  # TOML has no null
+                continue
+            try:
+                data = self.dump(value, key.kind)
+                if default is MISSING or data != self.dump(default, key.kind):
+                    table[name] = data
+            except NotSerializableError as e:
+                raise NotSerializableError(f"{type(obj).__name__}.{name}: {e}") from None
+        return table
+
+    def _list_keys(self, cls: type) -> dict[str, ConfigKey]:
+        if self.tagged:
+            return {f.name: ConfigKey((f.name,), Any, get_default(f) is MISSING) for f in fields(cls) if f.init}
+        return list_keys(cls)
+
+    def _find_choice(self, kind: Any) -> Named | Codec | None:
+        return self.choices.get(split_annotated(kind)[0])
+
+    def _convert_choice(self, choice: Named | Codec, value: Any, where: Where) -> Any:
+        if isinstance(choice, Codec):
+            return choice.read(value, where)
+        if type(value) in choice.classes.values():
+            return value
+        if not isinstance(value, str | Mapping):
+            raise where.must_be(f"a name or {where.mapping_noun}", value)
+        arguments = {choice.tag: value} if isinstance(value, str) else dict(value)
+        name = arguments.pop(choice.tag) if choice.tag in arguments else choice.infer_name(arguments, where)
+        return self.build(choice.find_class(name, where), choice.drop_stale_keys(name, arguments, where), where)
+
+    def _convert_union(self, kind: Any, value: Any, where: Where) -> Any:
+        """Convert to the first matching member of a union. With one candidate, raise its more specific error."""
+        members = split_union(kind)
+        candidates = [m for m in members if self._find_choice(m) or matches_outer_type(split_annotated(m)[0], value)]
+        if len(candidates) == 1 and (self._find_choice(candidates[0]) or isinstance(value, Mapping | list | tuple)):
+            return self.convert(candidates[0], value, where)
+        for member in candidates:
+            try:
+                return self.convert(member, value, where)
+            except ConfigError:
+                continue
+        raise where.must_be(describe_type(kind, python=where.python), value)
+
+    def _construct(self, cls: type[T], values: Mapping[tuple[str, ...], Any], path: tuple[str, ...], where: Where) -> T:
+        """Call `cls` with the values under `path`, constructing inlined dataclasses recursively."""
+        arguments = {}
+        for name in dict.fromkeys(p[len(path)] for p in values if p[: len(path)] == path):
+            if (field_path := (*path, name)) in values:
+                arguments[name] = values[field_path]
+            else:
+                arguments[name] = self._construct(get_type_hints(cls)[name], values, field_path, where)
+        try:
+            return cls(**arguments)
+        except (TypeError, ValueError) as e:
+            raise where.wrap_error(e, self._list_keys(cls)) from e
+
+
+def _to_builtin(value: Any) -> Any:
+    """Convert paths, NumPy values and pandas indexes to built-in types."""
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    return value.tolist() if hasattr(value, "tolist") else value
+
+
+def _convert_scalar(plain: Any, markers: Iterable[Any], value: Any, where: Where) -> Any:
+    """Check a scalar against its Interval markers, and resolve it if it is a path."""
+    if plain is float and not abs(value) <= sys.float_info.max:  # NaN, infinity, or an integer too large for a float
+        raise where.must_be("a finite number", value)
+    if (PATH in markers and not value) or not all(value in m for m in markers if isinstance(m, Interval)):
+        raise where.must_be(describe_type(Annotated[(plain, *markers)]), value)
+    if PATH in markers:
+        return resolve_path(value, where.folder)
+    return float(value) if plain is float and not isinstance(value, float) else value
