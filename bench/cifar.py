@@ -23,7 +23,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from _cifar_sides import Run, ours, rival
-from report import Row, arguments, report
+from report import DATA, Row, arguments, report
 
 GOAL = 1.0  # points that the means may differ by
 SIDES = {"ours": ours, "torch": rival}
@@ -40,7 +40,7 @@ def trained(side: str, run: Run) -> tuple[float, float]:
 def main() -> None:
     """Measure and print."""
     parser = arguments(__doc__ or "")
-    parser.add_argument("--data", type=Path, default=Path("../shared/data/cifar10"), help="train.parquet, test.parquet")
+    parser.add_argument("--data", type=Path, default=DATA / "cifar10", help="train.parquet, test.parquet")
     parser.add_argument("--rows", type=int, default=10_000, help="of training")
     parser.add_argument("--epochs", type=int, default=10)
     parser.add_argument("--seeds", type=int, default=3, help="trainings of each side")

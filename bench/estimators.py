@@ -4,7 +4,7 @@ python bench/estimators.py [--json FILE] [--data DIR] [--runs 3] [--master local
 
 Both sides get the same DataFrame, as many workers as the master has slots, and their defaults. The first fit of each
 starts Python workers and is not counted. Accuracy is that on the test rows. The data are looked for in DIR, by default
-../shared/data: tabular/adult-*.csv (UCI Adult). Needs xgboost: pip install -e .[bench].
+$SPARKDL_DATA: tabular/adult-*.csv (UCI Adult). Needs xgboost: pip install -e .[bench].
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pyspark.ml.evaluation import BinaryClassificationEvaluator, MulticlassClass
 from pyspark.ml.feature import StringIndexer, VectorAssembler
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
-from report import Row, alternate, arguments, report
+from report import DATA, Row, alternate, arguments, report
 
 from sparkdl.ml import NeuralNetworkClassifier
 
@@ -56,7 +56,7 @@ def rows(spark: SparkSession, path: Path) -> DataFrame:
 def main() -> None:
     """Measure both sides in turn and print."""
     parser = arguments(__doc__ or "")
-    parser.add_argument("--data", type=Path, default=Path("../shared/data"), help="folder with tabular/")
+    parser.add_argument("--data", type=Path, default=DATA, help="folder with tabular/")
     parser.add_argument("--master", default="local[2]")
     parser.add_argument("--runs", type=int, default=3)
     args = parser.parse_args()

@@ -31,6 +31,8 @@ import os
 import sys
 from pathlib import Path
 
+from report import DATA
+
 for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
     os.environ[_name] = "1"
 
@@ -38,7 +40,7 @@ for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
 def arguments() -> argparse.Namespace:
     """The options."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--data", type=Path, default=Path("../shared/data/mnist"), help="train.parquet, test.parquet")
+    parser.add_argument("--data", type=Path, default=DATA / "mnist", help="train.parquet, test.parquet")
     parser.add_argument("--setting", choices=["a", "b", "ab"], default="ab")
     parser.add_argument("--modes", nargs="*", metavar="NAME", help="those whose names hold one of these")
     parser.add_argument("--rows", type=int, default=56_000, help="of training")

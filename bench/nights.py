@@ -11,7 +11,7 @@ Prints a table of the versions in Markdown: rows, decision, mean absolute error 
 the two latest days with a known outcome, seconds. Two rivals are judged on the same rows: "as last week", and every
 `--scratch`-th night a model trained from scratch on all days, with the same settings (0: never).
 
-The data are looked for in DIR, by default ../shared/data/retail: UCI's Online Retail, a folder for each day.
+The data are looked for in DIR, by default $SPARKDL_DATA/retail: UCI's Online Retail, a folder for each day.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from typing import Any
 
 from _shop import Lake, Truth
 from pyspark.sql import SparkSession
+from report import DATA
 
 from sparkdl.api.training.from_config import fit_config
 from sparkdl.config import Config, load
@@ -207,7 +208,7 @@ def _wait(ready: Callable[[], Any], job: subprocess.Popen[bytes]) -> None:
 def main() -> None:
     """Play the nights and print the table."""
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    options.add_argument("--data", type=Path, default=ROOT.parent / "shared" / "data" / "retail")
+    options.add_argument("--data", type=Path, default=DATA / "retail")
     options.add_argument("--out", type=Path, default=ROOT / "out" / "nights")
     options.add_argument("--nights", type=int, default=60)
     options.add_argument("--first", type=date.fromisoformat, default=date(2011, 2, 1))

@@ -31,7 +31,7 @@ from sparkdl.data.spark.materialize import spool
 from sparkdl.nn import Model, SoftmaxCrossEntropy
 from sparkdl.nn.zoo import mlp
 from sparkdl.optim import SGD
-from sparkdl.strategies.tree_aggregate import _gradient
+from sparkdl.strategies.tree_aggregate import _compute_gradient
 from sparkdl.train import MetricSet, Part, Run, Task, Training
 from sparkdl.train.step.vector import StepVector
 from sparkdl.train.update import apply_update
@@ -61,7 +61,7 @@ def step_row(spark: SparkSession) -> Row:
 
             def ours() -> None:
                 with backend.share(run.params) as params:
-                    fn = partial(_gradient, shared, params, 0, run.step % task.steps_per_epoch)
+                    fn = partial(_compute_gradient, shared, params, 0, run.step % task.steps_per_epoch)
                     part = backend.tree_aggregate(shards, fn, Part.plus, 1)
                 apply_update(task, run, StepVector.over(task.model.layout, part.vec))
 

@@ -6,7 +6,7 @@ Prints one table of results in Markdown: means over the seeds, with deviations, 
 the same rows and one thread. Seeds choose the first weights, the order of the rows and, where the data bring no test
 rows of their own, the split. Needs scikit-learn and xgboost: pip install -e .[bench].
 
-The data are looked for in DIR, by default ../shared/data: tabular/*.csv and retail/ (`_table_data.py` says where they
+The data are looked for in DIR, by default $SPARKDL_DATA: tabular/*.csv and retail/ (`_table_data.py` says where they
 come from). A table whose files are absent is left out, and the output says so.
 """
 
@@ -28,6 +28,7 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 from _table_data import TABLES, TARGET, Split
+from report import DATA
 
 import sparkdl
 from sparkdl.api.inference.scoring import Scorer
@@ -145,7 +146,7 @@ def _cell(values: list[float], figure: str, best: bool) -> str:
 def main() -> None:
     """Train, test and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--data", type=Path, default=Path("../shared/data"), help="folder with tabular/ and retail/")
+    parser.add_argument("--data", type=Path, default=DATA, help="folder with tabular/ and retail/")
     parser.add_argument("--seeds", type=int, default=5, help="trainings of each side on each table")
     parser.add_argument("--tables", nargs="+", choices=TABLES, default=list(TABLES))
     parser.add_argument("--sides", nargs="+", choices=SIDES, default=list(SIDES))

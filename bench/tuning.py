@@ -20,7 +20,7 @@ from typing import Any
 
 import pyarrow as pa
 from _table_data import TARGET, adult
-from report import Row, arguments, report
+from report import DATA, Row, arguments, report
 
 import sparkdl
 from sparkdl import nn
@@ -77,7 +77,7 @@ def _best(found: Search) -> float:
 def main() -> None:
     """Search, test and print."""
     parser: argparse.ArgumentParser = arguments(__doc__ or "")
-    parser.add_argument("--data", type=Path, default=Path("../shared/data"), help="folder with tabular/")
+    parser.add_argument("--data", type=Path, default=DATA, help="folder with tabular/")
     parser.add_argument("--rows", type=int, default=4000, help="to train and validate on")
     parser.add_argument("--trials", type=int, default=64)
     parser.add_argument("--epochs", type=int, default=8, help="of a whole training")
