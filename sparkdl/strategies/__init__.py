@@ -5,21 +5,27 @@ from sparkdl.strategies.auto import Auto
 from sparkdl.strategies.averaging import ModelAveraging
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.compatibility import check_compatibility, check_virtual_workers, placement_for
+from sparkdl.strategies.distbelief import DistBelief
 from sparkdl.strategies.gossip import Gossip
 from sparkdl.strategies.hogwild import Hogwild
+from sparkdl.strategies.lbfgs.strategy import LBFGS
 from sparkdl.strategies.model_parallel import ModelParallel
+from sparkdl.strategies.multi_site.strategy import MultiSite
 from sparkdl.strategies.parameter_server import ParameterServer
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.strategies.tree_aggregate import TreeAggregate
 
 __all__ = [
+    "LBFGS",
     "STRATEGIES",
     "AllReduce",
     "Auto",
+    "DistBelief",
     "Gossip",
     "Hogwild",
     "ModelAveraging",
     "ModelParallel",
+    "MultiSite",
     "ParameterServer",
     "PeerStrategy",
     "Strategy",
@@ -39,4 +45,7 @@ STRATEGIES: dict[str, type[Strategy]] = {
     "hogwild": Hogwild,
     "parameter_server": ParameterServer,
     "model_parallel": ModelParallel,
+    "distbelief": DistBelief,
+    "multi_site": MultiSite,
+    "lbfgs": LBFGS,
 }

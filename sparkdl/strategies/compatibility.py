@@ -7,15 +7,15 @@ identified by class name, so that their own modules can import this one.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
-from dataclasses import replace
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import fields, is_dataclass, replace
 from typing import Any, NamedTuple
 
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.comm.gossip import OnePeerExponential
 from sparkdl.data import Placement
 from sparkdl.errors import ConfigError
-from sparkdl.nn import Layer, Sequential
+from sparkdl.nn import BatchNorm, Dropout, Layer, Sequential
 from sparkdl.optim import Optimizer
 from sparkdl.optim.rule import ElementwiseRule
 from sparkdl.strategies.base import Strategy
@@ -67,6 +67,17 @@ def _choice(name: str, value: str) -> Option:
 
 def _above_one(name: str) -> Option:
     return Option(f"{name} > 1", lambda s: getattr(s.strategy, name) > 1)
+
+
+def _is_stochastic(node: object) -> bool:
+    """Return whether a layer, or any layer nested in `node`, uses dropout or batch statistics."""
+    if isinstance(node, Mapping):
+        return any(map(_is_stochastic, node.values()))
+    if isinstance(node, tuple | list):
+        return any(map(_is_stochastic, node))
+    if isinstance(node, BatchNorm) or getattr(node, "rate" if isinstance(node, Dropout) else "dropout", 0):
+        return True
+    return is_dataclass(node) and any(_is_stochastic(getattr(node, f.name, None)) for f in fields(node))
 
 
 VIRTUAL = Option("virtual_workers", lambda s: s.training.virtual_workers)
@@ -175,6 +186,28 @@ CONFLICTS = (
         Option("asynchronous", lambda s: s.strategy.asynchronous and s.strategy.pipeline != 1),
         (CLIP_NORM, SKIP),
         "each stage updates its weights without seeing the other stages' gradients",
+    ),
+    Conflict("DistBelief", None, (CLIP_NORM, SKIP), "each partition's servers see only that partition's gradient"),
+    Conflict(
+        "DistBelief",
+        None,
+        (_flag("asynchronous"), BUCKETS, COMPRESSOR),
+        "each replica pushes one plain gradient after its pipeline has drained",
+    ),
+    Conflict("MultiSite", None, (VIRTUAL,), _PER_WORKER),
+    Conflict("MultiSite", None, (SPARSE,), _WHOLE_VECTOR),
+    Conflict("LBFGS", None, (VIRTUAL, SPARSE), "it sums one dense full-batch gradient per worker"),
+    Conflict(
+        "LBFGS",
+        None,
+        (
+            Option("dropout or batch normalization", lambda s: isinstance(s.net, Layer) and _is_stochastic(s.net)),
+            Option("augment", lambda s: s.training.augment),
+            Option("mixup", lambda s: s.training.mixup),
+            Option("steps_per_epoch", lambda s: s.training.steps_per_epoch),
+            Option("gradient clipping", lambda s: s.training.clip.norm or s.training.clip.value),
+        ),
+        "the line search needs the exact gradient of a deterministic full-batch loss",
     ),
 )
 

@@ -20,14 +20,14 @@ from sparkdl.api import CheckpointPlan
 from sparkdl.errors import ConfigError
 from sparkdl.strategies.compatibility import Setup, find_conflicts
 from sparkdl.train import EarlyStopping, Training
-from tests.catalogue import FREE, RELAXED, STRATEGIES, StrategyCase
+from tests.catalogue import FREE, FULL_BATCH, RELAXED, STRATEGIES, StrategyCase
 from tests.conftest import DRAW
 from tests.support.reference import blobs, mlp
 
 pytestmark = pytest.mark.long
 
 SAMPLED = 60
-MODES = [*STRATEGIES, *RELAXED, *FREE]
+MODES = [*STRATEGIES, *RELAXED, *FREE, *FULL_BATCH]
 
 
 def column(name: str, values: Any) -> Callable[[pa.Table], pa.Table]:
@@ -98,7 +98,11 @@ OPTIONS: dict[str, dict[str, Any]] = {
 
 def conflicts(mode, option):
     changes = OPTIONS[option]
-    return list(find_conflicts(Setup(mode.strategy, Training(**changes.get("training", {})), changes.get("optimizer"))))
+    return list(
+        find_conflicts(
+            Setup(mode.strategy, Training(**changes.get("training", {})), changes.get("optimizer"), changes.get("net"))
+        )
+    )
 
 
 UNSUPPORTED = [(mode, option) for mode in MODES for option in OPTIONS if conflicts(mode, option)]

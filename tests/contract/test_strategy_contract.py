@@ -18,7 +18,7 @@ from sparkdl.api import TrainedModel, fit
 from sparkdl.data import DataSpec, LabelMap, Plan, ShardReader, spool_local
 from sparkdl.optim import SGD
 from sparkdl.train import Training
-from tests.catalogue import FREE, RELAXED, STRATEGIES, StrategyCase
+from tests.catalogue import FREE, FULL_BATCH, RELAXED, STRATEGIES, StrategyCase
 from tests.support.reference import Array, blobs, mlp, sgd_by_hand, tolerance
 
 CASES = [pytest.param(c, id=c.id) for c in STRATEGIES]
@@ -145,4 +145,6 @@ def test_pickles_and_compares(case: StrategyCase) -> None:
 
 
 def test_every_strategy_is_in_the_catalogue() -> None:
-    assert {type(c.strategy) for c in (*STRATEGIES, *RELAXED, *FREE)} == set(sparkdl.strategies.STRATEGIES.values())
+    assert {type(c.strategy) for c in (*STRATEGIES, *RELAXED, *FREE, *FULL_BATCH)} == set(
+        sparkdl.strategies.STRATEGIES.values()
+    )

@@ -69,8 +69,8 @@ class _RoundVector:
 
     @staticmethod
     def length(layout: Layout, names: list[str]) -> int:
-        """Return the total length of the round vector."""
-        return StepVector.length(layout) + len(names) * layout.num_trainable
+        """Return the total length of the round vector, whose last entry counts the skipped steps."""
+        return StepVector.length(layout) + len(names) * layout.num_trainable + 1
 
 
 def _slot_names(run: Run) -> list[str]:
@@ -128,6 +128,7 @@ class RoundSteps(Steps):
         if "t" in run.opt_state:
             run.opt_state["t"] += count if rounds.average_slots else 0
         run.step += count
+        run.skipped += int(reduced.values[-1])
         return StepSums(sums.loss, sums.weight, sums.rows, learning_rate(self._loop.task, run), 0.0)
 
 
@@ -171,4 +172,5 @@ def _run_local_round(
     total.step.sums[...] *= weight
     for name, slot in total.slots.items():
         np.multiply(run.opt_state[name], weight, out=slot)
+    total.values[-1] = run.skipped - state["run"]["skipped"]
     return Part(total.values, metrics, data_s, profile)

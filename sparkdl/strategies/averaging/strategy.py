@@ -164,6 +164,9 @@ class _AveragingSteps(WorkerSteps):
     def changed_rows(self) -> TableRows | None:
         return self.context.run.changed_rows()
 
+    def counts_own_skips(self) -> bool:
+        return True
+
     def own_state(self) -> Mapping[str, Array]:
         return {**self._own_arrays(), **({} if self._compressed is None else named_memories(self._compressed.memories))}
 
@@ -184,7 +187,10 @@ class _AveragingSteps(WorkerSteps):
         sums.request_stop(context.stop_request is not None)
         self.allreduce(sums.values)
         exposed_s = time.perf_counter() - started
+        skipped = context.run.skipped
         summary = apply_update(context.task, context.run, sums)
+        if context.comm.rank:  # a skipped synchronous step counts once
+            context.run.skipped = skipped
         self._shared[...] = context.run.params
         return summary, sums.stop_requests, exposed_s
 

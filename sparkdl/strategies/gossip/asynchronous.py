@@ -64,6 +64,9 @@ class PairwiseSteps(AsyncSteps):
         mean /= self.context.comm.size
         return mean
 
+    def counts_own_skips(self) -> bool:
+        return True
+
     def own_state(self) -> Mapping[str, Array]:
         slots = {f"opt/{name}": slot for name, slot in self.context.run.opt_state.items()}
         return {"params": self.context.run.params, **slots}

@@ -165,6 +165,9 @@ class _GossipSteps(WorkerSteps):
         mean /= self.context.comm.size
         return mean
 
+    def counts_own_skips(self) -> bool:
+        return True
+
     def own_state(self) -> Mapping[str, Array]:
         return self._own_arrays() | named_memories([self._memory])
 

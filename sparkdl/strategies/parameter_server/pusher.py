@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Callable
 
 import numpy as np
 
@@ -27,9 +28,19 @@ class Pusher:
     Gradients are first summed within the worker group. With sparse embeddings, only the rows in use are transferred.
     """
 
-    def __init__(self, settings: ServerSettings, context: WorkerContext, node: ServerNode, group: WorkerGroup) -> None:
+    def __init__(
+        self,
+        settings: ServerSettings,
+        context: WorkerContext,
+        node: ServerNode,
+        group: WorkerGroup,
+        *,
+        gradient: Callable[..., Part] | None = None,
+    ) -> None:
+        self._gradient = gradient or context.worker.gradient
+        self._layout = settings.layout or context.task.model.layout
         self.settings, self.context, self.node, self.group = settings, context, node, group
-        self._sums = StepVector.empty(context.task.model.layout, context.run.params.dtype)
+        self._sums = StepVector.empty(self._layout, context.run.params.dtype)
         self._factors = node.factors
         if self._factors is not None:
             context.worker.exchange = Exchange(outer=self._factors.take)
@@ -63,7 +74,7 @@ class Pusher:
             self._sums, params = StepVector.empty(self._working.layout, params.dtype), self._working.take(params)
         if self._factors is not None:
             self._factors.begin(self._sums.values)
-        part = context.worker.gradient(params, epoch, index, self._sums, self._working)
+        part = self._gradient(params, epoch, index, self._sums, self._working)
         wait_started = time.perf_counter()
         self.group.add(self._sums.values, everywhere=self.settings.local)
         self.exposed_s += time.perf_counter() - wait_started
@@ -79,7 +90,7 @@ class Pusher:
         if not self.settings.local or not self.made:
             return
         now, before, window = self.context.run.params, self._from, self._window
-        layout = self.context.task.model.layout
+        layout = self._layout
         if self._working is not None and self.node.tables is not None:
             self._working = self.node.tables.nothing.joined([self._fetched])
             now, before, layout = self._working.take(now), self._working.take(before), self._working.layout

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
 
@@ -16,6 +16,7 @@ from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.reduce.reduction import restore_memories
 from sparkdl.distributed.reduce.sharded_optimizer import segments_within, slice_bounds
 from sparkdl.distributed.worker.groups import WorkerGroup
+from sparkdl.nn import Layout
 from sparkdl.nn.layout import Segment
 from sparkdl.strategies.parameter_server.client import ServerClient, SliceClient
 from sparkdl.strategies.parameter_server.factors import Factors, at_rows
@@ -36,6 +37,7 @@ class ServerSettings:
         local: Whether the workers run the optimizer.
         quorum: Pushes per synchronous update, or 0 if pushes are applied on arrival.
         lead: Staleness bound in clocks, or None for no bound.
+        layout: The parameters on the servers, or None for the whole model.
     """
 
     servers: int
@@ -50,6 +52,7 @@ class ServerSettings:
     damping: Damping
     compressor: Compressor
     trace: str
+    layout: Layout | None = field(default=None, kw_only=True)
 
 
 class Slices:
@@ -62,7 +65,7 @@ class Slices:
 
     def __init__(self, settings: ServerSettings, context: WorkerContext, group: WorkerGroup) -> None:
         self._settings, self._context, self._base = settings, context, context.run.step
-        layout, optimizer = context.task.model.layout, context.task.optimizer
+        layout, optimizer = settings.layout or context.task.model.layout, context.task.optimizer
         whole = settings.compressor != Uncompressed()  # some compressors need whole matrices
         self._bounds = slice_bounds(optimizer, layout, settings.servers, whole)
         self.factors: Factors | None = None

@@ -127,8 +127,13 @@ class ParameterServer(PeerStrategy):
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
         """Create the bounded-staleness or asynchronous step implementation for one rank."""
+        settings = self.resolve(context)
+        return (AsyncServerSteps if settings.lead is None else ClockSteps)(settings, context)
+
+    def resolve(self, context: WorkerContext) -> ServerSettings:
+        """Resolve the server count, quorum and staleness bound for the ranks in `context`."""
         size = context.comm.size
-        settings = ServerSettings(
+        return ServerSettings(
             servers=self.servers or size,
             group=self.group,
             dedicated=self._num_dedicated,
@@ -142,7 +147,6 @@ class ParameterServer(PeerStrategy):
             compressor=self.compressor,
             trace=self.trace,
         )
-        return (AsyncServerSteps if settings.lead is None else ClockSteps)(settings, context)
 
     def _sends_factors(self, training: Training) -> bool:
         plain = self.compressor == Uncompressed() and self.update_on == "servers" and self.group == 1

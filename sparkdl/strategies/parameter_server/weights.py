@@ -183,6 +183,10 @@ class WeightShard(ABC):
             self._copy = self.part.weights()
         return self._copy
 
+    def discard_snapshot(self) -> None:
+        """Make the next pull read the shard again, after a change that was not a push."""
+        self._copy = None
+
     def _apply(
         self, mean: Array, buffers: Array, rows: float, factor: float, step: int, numbers: Array | None = None
     ) -> None:

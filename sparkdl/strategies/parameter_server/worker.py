@@ -48,6 +48,9 @@ class _ServerSteps(WorkerSteps):
         rows = self.changed_rows()
         return self.node.optimizer_state(None if rows is None else rows.rows)
 
+    def counts_own_skips(self) -> bool:
+        return self._pusher.group.leads
+
     def changed_rows(self) -> TableRows | None:
         return None if self.node.tables is None else self.context.run.changed_rows()
 

@@ -1,0 +1,104 @@
+"""The L-BFGS search direction and a strong Wolfe line search.
+
+Nocedal and Wright, Numerical Optimization, 2nd edition: algorithms 3.5, 3.6 and 7.4.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import NamedTuple
+
+import numpy as np
+
+from sparkdl._typing import Array
+
+SUFFICIENT_DECREASE, CURVATURE = 1e-4, 0.9  # c1 and c2 of the Wolfe conditions
+EXPANSION = 4.0  # growth of the step size until a minimum is bracketed
+MARGIN = 0.1  # fraction at each end of the bracket that interpolation avoids, so that the bracket shrinks
+
+
+def dot(a: Array, b: Array) -> float:
+    """Compute an inner product without BLAS, whose rounding differs between the CPUs of a cluster."""
+    return float(np.sum(a * b, dtype=np.float64))
+
+
+class CurvatureHistory(NamedTuple):
+    """The last m weight changes s (m, n) and gradient changes y (m, n), oldest first.
+
+    `rho` (m,) holds 1 / (s . y), or 0 for an unused row.
+    """
+
+    s: Array
+    y: Array
+    rho: Array
+
+    def append(self, s: Array, y: Array) -> None:
+        """Replace the oldest pair in place, unless the new pair would make the Hessian estimate indefinite."""
+        curvature = dot(s, y)
+        if curvature > 1e-10 * dot(y, y) > 0:
+            for rows, row in zip(self, (s, y, 1 / curvature), strict=True):
+                rows[:-1] = rows[1:]
+                rows[-1] = row
+
+    def compute_direction(self, gradient: Array) -> Array:
+        """Compute -H g by the two-loop recursion. Without history, return steepest descent of length at most 1."""
+        direction = -gradient
+        pairs = [(s, y, float(rho)) for s, y, rho in zip(*self, strict=True) if rho]
+        if not pairs:
+            return direction / max(1.0, math.sqrt(dot(gradient, gradient)))
+        alphas = []
+        for s, y, rho in reversed(pairs):
+            alphas.append(rho * dot(s, direction))
+            direction -= alphas[-1] * y
+        _, y, rho = pairs[-1]
+        direction /= rho * dot(y, y)
+        for s, y, rho in pairs:
+            direction += (alphas.pop() - rho * dot(y, direction)) * s
+        return direction
+
+
+class LinePoint(NamedTuple):
+    """A step size with the objective's value and directional derivative there."""
+
+    step: float
+    value: float
+    slope: float
+
+
+def search_strong_wolfe(probe: Callable[[float], LinePoint], start: LinePoint, max_evaluations: int) -> LinePoint:
+    """Find a step size that satisfies the strong Wolfe conditions, trying 1 first.
+
+    Args:
+        probe: Evaluates the objective at a step size. A non-finite result counts as a step that is too long.
+        start: The point at step size 0, whose slope must be negative.
+        max_evaluations: Maximum number of calls to `probe`.
+
+    Returns:
+        A strong Wolfe point. If the evaluations run out, the best point with sufficient decrease, or else `start`.
+    """
+    best, step = start, 1.0
+    other: LinePoint | None = None  # with `best`, brackets an acceptable step
+    for _ in range(max_evaluations):
+        point = probe(step)
+        decreases = point.value <= start.value + SUFFICIENT_DECREASE * step * start.slope and point.value < best.value
+        if not (decreases and math.isfinite(point.slope)):
+            other = point
+        elif abs(point.slope) <= -CURVATURE * start.slope:
+            return point
+        else:
+            if point.slope * (1.0 if other is None else other.step - best.step) >= 0:
+                other = best
+            best = point
+        step = EXPANSION * step if other is None else _interpolate(best, other)
+    return best
+
+
+def _interpolate(a: LinePoint, b: LinePoint) -> float:
+    """Return the safeguarded minimizer of the cubic through two points, or their midpoint if there is none."""
+    width = np.float64(b.step - a.step)
+    with np.errstate(all="ignore"):
+        d1 = a.slope + b.slope - 3 * (b.value - a.value) / width
+        d2 = np.copysign(np.sqrt(d1 * d1 - a.slope * b.slope), width)
+        fraction = 1 - (b.slope + d2 - d1) / (b.slope - a.slope + 2 * d2)
+    return float(a.step + width * (np.clip(fraction, MARGIN, 1 - MARGIN) if np.isfinite(fraction) else 0.5))

@@ -1,0 +1,135 @@
+"""DistBelief: model-parallel replicas that train against sharded parameter servers (Dean et al. 2012)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.comm import allreduce, broadcast
+from sparkdl.comm.transport.subgroup import Subgroup
+from sparkdl.distributed.context import WorkerContext, WorkerSteps
+from sparkdl.distributed.worker.groups import WorkerGroup
+from sparkdl.distributed.worker.work_queue import AsyncSteps
+from sparkdl.fields import NATURAL
+from sparkdl.strategies.model_parallel import ModelParallel
+from sparkdl.strategies.model_parallel.channels import StageChannels
+from sparkdl.strategies.model_parallel.division import Division
+from sparkdl.strategies.model_parallel.passes import StagePasses, UpdatePasses
+from sparkdl.strategies.parameter_server import ParameterServer
+from sparkdl.strategies.parameter_server.cell import ServerCell
+from sparkdl.strategies.parameter_server.weights import Damping
+from sparkdl.train import Part, Step, StepSums, StepVector
+
+
+@dataclass(frozen=True, kw_only=True)
+class DistBelief(ModelParallel):
+    """Train model-parallel replicas against sharded parameter servers.
+
+    The model is partitioned by the options of `ModelParallel`. The ranks that hold the same partition in different
+    replicas host that partition's servers, so each rank pushes and pulls only its own parameters.
+
+    Args:
+        consistency: "bsp" combines all replicas' gradients and equals single-worker training up to rounding. "ssp"
+            applies each gradient on arrival with bounded staleness. "async" lets faster replicas take more minibatches.
+        staleness: With "ssp", how many steps a replica may be ahead of the slowest.
+        damping: Scale of a gradient that is applied on arrival, as in `ParameterServer`.
+
+    Raises:
+        ConfigError: If two options are incompatible.
+    """
+
+    consistency: Literal["bsp", "ssp", "async"] = "async"
+    staleness: int = field(default=2, metadata=NATURAL)
+    damping: Damping = "staleness"
+
+    def steps(self, context: WorkerContext) -> WorkerSteps:
+        """Create one rank's pipeline stage and connect it to the servers of its partition."""
+        servers = ParameterServer(self.consistency, self.staleness, damping=self.damping, factors=False)
+        division = self._partition(context.task, context.comm.size)
+        steps: _ReplicaSteps
+        if self.consistency == "async":
+            steps = _AsyncSteps(context, WorkerGroup(context.comm, context.new_group, self.stages * self.tensor))
+        else:
+            steps = _BoundedSteps(context)
+        steps.connect(division, servers)
+        return steps
+
+
+class _ReplicaSteps(WorkerSteps):
+    """One rank of a model replica, whose gradients go to the server cell of its partition."""
+
+    def connect(self, division: Division, servers: ParameterServer) -> None:
+        """Connect to the adjacent stages and to the parameter servers. Collective."""
+        context, grid, rank = self.context, division.grid, self.context.comm.rank
+        width = grid.pipeline * grid.tensor
+        stage = division.stage(*grid.place(rank)[1:])
+        self._replica = Subgroup(context.comm, range(rank - rank % width, rank - rank % width + width))
+        self._tensor_group = Subgroup(context.comm, grid.slices(rank))
+        self._replicated = [slice(s.start, s.stop) for s in stage.parts[0]] if grid.tensor > 1 else []
+        channels = StageChannels.connect(grid, rank, context.new_group, ring=division.chunks > 1)
+        self._passes = StagePasses(division, stage, context, channels, lambda path: None)
+        cells = [grid.replicas(first) for first in range(width)]
+        self._cell = ServerCell(servers, context, cells, stage.layout, self._compute_gradient)
+
+    def allreduce(self, vec: Array) -> None:
+        allreduce(self.context.comm, vec, algorithm="tree")
+
+    def parameters(self) -> Array:
+        return self._align_replicated(self._cell.pull_all())
+
+    def optimizer_state(self) -> Mapping[str, Array]:
+        return self._cell.node.optimizer_state()
+
+    def evaluate(self, params: Array) -> Array:
+        self.parameters()
+        return self.totals(self._passes.evaluate())
+
+    def figures(self) -> dict[str, Any]:
+        record = super().figures() | self._cell.node.figures()
+        del record["slowest_rank"]  # stages have different loads
+        return record
+
+    def close(self, error: BaseException | None = None) -> None:
+        try:
+            for channel in self._passes.links.all():
+                channel.close(error)
+            self._cell.node.close(error)
+        finally:
+            super().close(error)
+
+    def _align_replicated(self, params: Array) -> Array:
+        """Use tensor rank 0's copy of the unsharded parameters: each cell may apply pushes in a different order."""
+        for span in self._replicated:
+            broadcast(self._tensor_group, params[span])
+        return params
+
+    def _compute_gradient(self, params: Array, epoch: int, index: int, out: StepVector, working: None) -> Part:
+        """Run the replica's pipeline on one minibatch and write this rank's gradient sums into `out`."""
+        self._align_replicated(params)
+        self._passes.data_s = 0.0
+        update = UpdatePasses(self._passes, out.sums, epoch, index, self._passes.division.recompute)
+        update.run()
+        totals = np.array([update.loss, update.weight, update.rows], np.float64)
+        allreduce(self._replica, totals, algorithm="tree")
+        out.set_figures(*totals.tolist())
+        for span in self._replicated:
+            allreduce(self._tensor_group, out.sums[span], algorithm="tree")
+        return Part(out.values, update.metrics, self._passes.data_s, update.profile)
+
+
+class _BoundedSteps(_ReplicaSteps):
+    """BSP and SSP steps, in which every replica processes the same number of minibatches."""
+
+    def step(self, epoch: int, index: int) -> Step:
+        return self._cell.step(self, epoch, index)
+
+
+class _AsyncSteps(_ReplicaSteps, AsyncSteps):
+    """Asynchronous steps, in which a work queue assigns minibatches to idle replicas."""
+
+    def update(self, epoch: int, index: int) -> tuple[Part, StepSums]:
+        return self._cell.update(epoch, index)

@@ -1,0 +1,181 @@
+"""The L-BFGS strategy, with gradients reduced by allreduce or by tree aggregation."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any, Literal
+
+import numpy as np
+
+from sparkdl import simulate
+from sparkdl._typing import Array
+from sparkdl.backends.base import Backend, Pace, Remote, Shards, Slots
+from sparkdl.data import Handle
+from sparkdl.distributed.context import WorkerContext, WorkerSteps
+from sparkdl.distributed.reduce.reduction import reducer_for
+from sparkdl.errors import ConfigError
+from sparkdl.fields import COUNT, NON_NEGATIVE
+from sparkdl.nn import Ctx
+from sparkdl.strategies.base import Strategy
+from sparkdl.strategies.lbfgs.solver import Solver, allocate_history, compute_full_gradient
+from sparkdl.strategies.peer import PeerStrategy
+from sparkdl.strategies.tree_aggregate import TreeAggregate, evaluate_shard, tree_depth
+from sparkdl.train import Callback, Loop, Part, Run, Step, Steps, StepVector, Task, open_worker
+
+
+@dataclass(frozen=True)
+class LBFGS(PeerStrategy):
+    """Minimize the full-batch loss with L-BFGS and a strong Wolfe line search.
+
+    One epoch is one iteration, so `epochs` is the iteration limit. The optimizer, the learning rate schedule and the
+    batch size are not used. The result is independent of the worker count up to rounding. The loss must be a
+    deterministic function of the weights, which excludes dropout, batch normalization and data augmentation.
+
+    Args:
+        history: Number of curvature pairs. Each pair takes twice the memory of the weights.
+        tol: Stop when an iteration lowers the objective by at most this fraction.
+        l2: Adds `l2 / 2` times the squared norm of the weight matrices, without biases, to the mean loss.
+        max_evaluations: Maximum number of passes over the data per line search.
+        through: "peers" reduces gradients by allreduce, and by default falls back to "driver" if the workers cannot
+            connect. "driver" uses tree aggregation.
+    """
+
+    history: int = field(default=10, metadata=COUNT)
+    tol: float = field(default=1e-6, metadata=NON_NEGATIVE)
+    l2: float = field(default=0.0, metadata=NON_NEGATIVE)
+    max_evaluations: int = field(default=20, metadata=COUNT)
+    through: Literal["peers", "driver"] = "peers"
+    on_insufficient_slots: Literal["error", "run", "tree_aggregate"] = field(default="tree_aggregate", kw_only=True)
+
+    def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
+        """Resolve the worker count. Tree aggregation works with any number of task slots. See `Strategy.plan`."""
+        return (self, workers) if self.through == "driver" else super().plan(workers, slots)
+
+    def create_fallback(self) -> LBFGS:
+        """Return the same solver with gradients reduced through the driver."""
+        return replace(self, through="driver")
+
+    def describe_fallback_changes(self) -> list[str]:
+        """Return an empty list, because the fallback runs the same algorithm."""
+        return []
+
+    def adapt(self, task: Task) -> Task:
+        """Return `task` with one dense full-batch step per epoch."""
+        rows = max(1, task.info.train_rows)
+        return replace(task, training=replace(task.training, batch_size=rows, accumulate=1, embedding_updates="dense"))
+
+    def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
+        """Iterate until the objective converges or the epochs run out. See `Strategy.train`."""
+        _check_deterministic(loop.task, loop.run.params)
+        loop.task, loop.run.steps_per_epoch, loop.run.marks = self.adapt(loop.task), 1, None
+        loop.callbacks.items["Convergence"] = _StopOnConvergence()
+        allocate_history(loop.run, self.history)
+        if self.through == "peers":
+            super().train(loop, shards, backend)
+            return
+        with loop.watching():
+            self.go_on(loop, shards, backend)
+
+    def go_on(self, loop: Loop, shards: Shards, backend: Backend) -> None:
+        """Run the remaining iterations by tree aggregation, without restarting callbacks."""
+        with backend.share(loop.task) as task:
+            loop.train(_DriverSteps(self, loop, shards, backend, task))
+
+    def steps(self, context: WorkerContext) -> WorkerSteps:
+        """Create the allreduce-based iteration for one rank."""
+        return _PeerSteps(self, context)
+
+    def simulated(self, workers: int) -> simulate.SimulatedMode:
+        """Describe the reduction of one gradient to the performance simulator. See `Strategy.simulated`."""
+        return (
+            TreeAggregate().simulated(workers) if self.through == "driver" else simulate.SimulatedAllReduce("auto", 0)
+        )
+
+
+def _check_deterministic(task: Task, params: Array) -> None:
+    """Reject custom layers that draw random numbers or keep statistics; `CONFLICTS` knows only the built-in ones."""
+    model, rng = task.model, np.random.default_rng(0)
+    initial_state = rng.bit_generator.state
+    with np.errstate(all="ignore"):
+        model.forward(params, np.zeros((2, *model.in_shape), params.dtype), Ctx(train=True, rng=rng))
+    if rng.bit_generator.state != initial_state or model.layout.size > model.layout.num_trainable:
+        raise ConfigError(
+            "LBFGS needs a deterministic loss, but a layer of this network draws random numbers or keeps batch "
+            'statistics. Remove that layer or use the "allreduce" strategy.'
+        )
+
+
+class _StopOnConvergence(Callback):
+    """Ends the fit on the driver once the solver reports convergence, including after a resume."""
+
+    def begin(self, run: Run) -> None:
+        if len(run.history):
+            self.epoch_end(run, run.history[-1])
+
+    def epoch_end(self, run: Run, logs: Mapping[str, Any]) -> None:
+        if logs.get("converged"):
+            run.stop(f"L-BFGS converged after {run.epoch} iterations")
+
+
+class _PeerSteps(WorkerSteps):
+    """Runs the same solver on every rank, with gradients summed by allreduce."""
+
+    def __init__(self, options: LBFGS, context: WorkerContext) -> None:
+        super().__init__(context)
+        self._reducer = reducer_for("auto", context)
+        self._solver = Solver(context.task, context.run, self._reduce, options.tol, options.l2, options.max_evaluations)
+
+    def allreduce(self, vec: Array) -> None:
+        self._reducer.allreduce(vec)
+
+    def step(self, epoch: int, index: int) -> Step:
+        return self._solver.iterate()
+
+    def figures(self) -> dict[str, Any]:
+        return super().figures() | self._solver.record
+
+    def _reduce(self, params: Array) -> Part:
+        started = time.perf_counter()
+        part = compute_full_gradient(self.context.worker, params)
+        computed = time.perf_counter()
+        self.allreduce(part.vec)
+        self.context.record_time(started, 0.0, time.perf_counter() - computed)
+        return part
+
+
+class _DriverSteps(Steps):
+    """Runs the solver on the driver, with one backend job per evaluation of the objective."""
+
+    def __init__(self, options: LBFGS, loop: Loop, shards: Shards, backend: Backend, task: Remote[Task]) -> None:
+        self._run, self._shards, self._backend, self._task = loop.run, shards, backend, task
+        nbytes = 8 * StepVector.length(loop.task.model.layout)
+        self._depth = tree_depth(len(shards.handles), nbytes, backend.max_result_bytes)
+        self._pace, self._validation_pace = (Pace(options.network.operation_timeout_s) for _ in range(2))
+        self._solver = Solver(loop.task, loop.run, self._reduce, options.tol, options.l2, options.max_evaluations)
+
+    def step(self, epoch: int, index: int) -> Step:
+        return self._solver.iterate()
+
+    def evaluate(self, params: Array) -> Array:
+        return self._aggregate(evaluate_shard, params, self._validation_pace).metrics
+
+    def figures(self) -> dict[str, Any]:
+        return self._solver.record
+
+    def _reduce(self, params: Array) -> Part:
+        started = time.perf_counter()
+        part = self._aggregate(_compute_shard_gradient, params, self._pace)
+        self._run.note_job(part.usage, time.perf_counter() - started)
+        return part
+
+    def _aggregate(self, compute: Callable[..., Part], params: Array, pace: Pace) -> Part:
+        with self._backend.share(params) as weights:
+            job = partial(compute, self._task, weights)
+            return self._backend.tree_aggregate(self._shards, job, Part.plus, self._depth, pace)
+
+
+def _compute_shard_gradient(task: Remote[Task], params: Remote[Array], handle: Handle) -> Part:
+    return Part.measured(handle.part, lambda: compute_full_gradient(open_worker(task.value, handle), params.value))

@@ -1,0 +1,1 @@
+"""Hierarchical parameter servers for clusters that span several zones."""

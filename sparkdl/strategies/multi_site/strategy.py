@@ -1,0 +1,161 @@
+"""The multi-site strategy: synchronous parameter servers within each site, filtered updates between sites."""
+
+from __future__ import annotations
+
+import ipaddress
+import socket
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from typing import Any
+
+import numpy as np
+
+from sparkdl import simulate
+from sparkdl._typing import Array
+from sparkdl.backends.base import Endpoint
+from sparkdl.comm import Transport, allreduce, barrier
+from sparkdl.comm.transport.addresses import interfaces
+from sparkdl.comm.transport.subgroup import Subgroup
+from sparkdl.distributed.context import WorkerContext, WorkerSteps
+from sparkdl.errors import ConfigError
+from sparkdl.fields import COUNT, NATURAL, NON_NEGATIVE
+from sparkdl.strategies.multi_site.mirror import MirroredSlice
+from sparkdl.strategies.parameter_server import ParameterServer
+from sparkdl.strategies.parameter_server.cell import ServerCell
+from sparkdl.strategies.peer import PeerStrategy
+from sparkdl.train import Step
+
+
+@dataclass(frozen=True, kw_only=True)
+class MultiSite(PeerStrategy):
+    """Train with parameter servers at each site, and send only significant updates between sites (Gaia).
+
+    Workers train synchronously against their site's servers. Each server accumulates its weight changes and sends an
+    entry to the other sites once it is large relative to the weight. All remaining changes are delivered at the end of
+    each epoch and before each checkpoint, so no update is lost. The history records `cross_site_mb`.
+
+    Args:
+        hosts: One pattern per site: a subnet such as "10.0.1.0/24", or a host name glob such as "*.zone-a.*". Each
+            worker joins the first site that matches its host.
+        sites: Without `hosts`, split the workers into this many groups of consecutive ranks, for local experiments.
+        threshold: Relative size above which an accumulated update is sent. It decays as 1 / sqrt(epoch), and 0 sends
+            every update.
+        staleness: Number of steps by which updates from other sites are delayed.
+    """
+
+    hosts: tuple[str, ...] = ()
+    sites: int = field(default=2, metadata=COUNT)
+    threshold: float = field(default=0.2, metadata=NON_NEGATIVE)
+    staleness: int = field(default=2, metadata=NATURAL)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        object.__setattr__(self, "hosts", (self.hosts,) if np.isscalar(self.hosts) else tuple(self.hosts))
+        try:
+            for pattern in self.hosts:
+                if "/" in pattern:
+                    ipaddress.ip_network(pattern, strict=False)
+        except ValueError as error:
+            raise ConfigError(
+                f'strategy.hosts must list host name globs or subnets like "10.0.1.0/24": {error}.'
+            ) from None
+
+    def steps(self, context: WorkerContext) -> WorkerSteps:
+        """Assign this rank to a site and connect it to that site's servers."""
+        return _SiteSteps(self, context, self._assign_sites(context.comm))
+
+    def simulated(self, workers: int) -> simulate.SimulatedMode:
+        """Describe synchronous parameter servers to the simulator, which does not model cross-site links."""
+        return ParameterServer("bsp").simulated(workers)
+
+    def _assign_sites(self, comm: Transport) -> list[list[int]]:
+        """List the ranks of each non-empty site, starting with the site of rank 0. Collective."""
+        site_ids = np.zeros(comm.size, np.int64)
+        site_ids[comm.rank] = self._match_host() if self.hosts else comm.rank * self.sites // comm.size
+        allreduce(comm, site_ids, algorithm="tree")
+        return sorted(np.flatnonzero(site_ids == site).tolist() for site in np.unique(site_ids))
+
+    def _match_host(self) -> int:
+        name = socket.gethostname()
+        for site, pattern in enumerate(self.hosts):
+            if _has_address_in(pattern) if "/" in pattern else fnmatchcase(name, pattern):
+                return site
+        raise ConfigError(
+            f"Every worker must match an entry of strategy.hosts; host {name!r} matches none of {list(self.hosts)}. "
+            'Add its subnet or name, or a final "*".'
+        )
+
+
+class _SiteSteps(WorkerSteps):
+    """Steps of one rank against its site's server cell. The first ranks of each site host the mirrored shards."""
+
+    def __init__(self, strategy: MultiSite, context: WorkerContext, sites: list[list[int]]) -> None:
+        super().__init__(context)
+        rank, info = context.comm.rank, context.task.info
+        if context.own:  # resume with this site's optimizer state, which its first rank saved
+            context.restore_own(_prefix_state(context.run.opt_state), next(s[0] for s in sites if rank in s))
+        self._cell = cell = ServerCell(ParameterServer("bsp", servers=min(map(len, sites))), context, sites)
+        shard = cell.node.shard
+        copies = [] if shard is None else [site[cell.comm.rank] for site in sites]
+        endpoint = Endpoint(rank, context.comm.size, tuple(peer for peer in copies if peer != rank))
+        (self._wide_area,) = context.new_group("mirrors", [endpoint])
+        self._mirror: MirroredSlice | None = None
+        if shard is not None:  # no clock can close before this rank's first push
+            share = sum(info.train_counts[member] for member in sites[cell.index]) / info.train_rows
+            mirrors = Subgroup(self._wide_area, copies)
+            shard.part = self._mirror = MirroredSlice(
+                shard.part, mirrors, share, strategy.threshold, strategy.staleness
+            )
+        self._synchronized_at = self._reported_bytes = 0
+
+    def allreduce(self, vec: Array) -> None:
+        allreduce(self.context.comm, vec, algorithm="tree")
+
+    def step(self, epoch: int, index: int) -> Step:
+        if self._mirror is not None:
+            self._mirror.epoch = epoch + 1
+        return self._cell.step(self, epoch, index)
+
+    def parameters(self) -> Array:
+        """Deliver all withheld updates and return the weights that the sites then share."""
+        cell = self._cell
+        if self._synchronized_at != cell.pusher.clock:
+            self._synchronized_at = cell.pusher.clock
+            cell.pull_all()
+            barrier(cell.comm)  # the site's servers are idle from here
+            if self._mirror is not None and cell.node.shard is not None:
+                self._mirror.synchronize()
+                cell.node.shard.discard_snapshot()
+            barrier(cell.comm)
+            cell.pull_all()
+        return self.context.run.params
+
+    def optimizer_state(self) -> Mapping[str, Array]:
+        return self._cell.node.optimizer_state()
+
+    def own_state(self) -> Mapping[str, Array]:
+        return _prefix_state(self.optimizer_state()) if self._cell.index else {}
+
+    def counts_own_skips(self) -> bool:
+        return True
+
+    def figures(self) -> dict[str, Any]:
+        self.parameters()
+        total = 0 if self._mirror is None else self._mirror.mirrors.sent_bytes
+        sent, self._reported_bytes = self.totals(np.array([total - self._reported_bytes])), total
+        return super().figures() | {"cross_site_mb": float(sent[0]) / 1e6}
+
+    def close(self, error: BaseException | None = None) -> None:
+        if error is not None:  # the server thread may be waiting for another site
+            self._wide_area.interrupt(f"{type(error).__name__}: {error}")
+        self._cell.node.close(error)
+
+
+def _prefix_state(state: Mapping[str, Array]) -> dict[str, Array]:
+    return {f"opt/{name}": array for name, array in state.items()}
+
+
+def _has_address_in(subnet: str) -> bool:
+    network = ipaddress.ip_network(subnet, strict=False)
+    return any(address in network for _, address in interfaces())

@@ -1,0 +1,92 @@
+"""Independent parameter server systems on disjoint groups of ranks, from which larger strategies are composed."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.backends.base import Endpoint
+from sparkdl.comm import Transport, allreduce
+from sparkdl.comm.transport.subgroup import Subgroup
+from sparkdl.distributed.context import WorkerContext, WorkerSteps
+from sparkdl.distributed.worker.groups import NewGroup, WorkerGroup
+from sparkdl.nn import Layout
+from sparkdl.strategies.parameter_server.node import ServerNode
+from sparkdl.strategies.parameter_server.pusher import Pusher
+from sparkdl.strategies.parameter_server.strategy import ParameterServer
+from sparkdl.train import Part, Step, StepSums
+
+STOP_CHECK_STEPS = 16  # cells share no clock, so they agree on stop requests at this interval
+
+
+class ServerCell:
+    """One rank's membership in a cell: a group of ranks with its own parameter servers.
+
+    All ranks of all cells construct their instance together.
+
+    Args:
+        options: Server options of this rank's cell.
+        context: The rank's context in the whole job.
+        cells: The ranks of every cell. Each rank belongs to exactly one.
+        layout: The parameters that this cell trains. Defaults to the whole model.
+        gradient: Replaces `ShardWorker.gradient` for those parameters.
+    """
+
+    def __init__(
+        self,
+        options: ParameterServer,
+        context: WorkerContext,
+        cells: Sequence[Sequence[int]],
+        layout: Layout | None = None,
+        gradient: Callable[..., Part] | None = None,
+    ) -> None:
+        self.index = next(i for i, ranks in enumerate(cells) if context.comm.rank in ranks)
+        self.comm = Subgroup(context.comm, cells[self.index])
+        task = replace(context.task, training=replace(context.task.training, embedding_updates="dense"))
+        new_group = _restrict_groups(context.new_group, [len(ranks) for ranks in cells], self.index)
+        self._outer, self._context = context, replace(context, task=task, comm=self.comm, new_group=new_group)
+        self._settings = replace(options.resolve(self._context), layout=layout)
+        group = WorkerGroup(self.comm, new_group)
+        self.node = ServerNode(self._settings, self._context, group)
+        self.pusher = Pusher(self._settings, self._context, self.node, group, gradient=gradient)
+
+    def update(self, epoch: int, index: int) -> tuple[Part, StepSums]:
+        """Pull weights within the staleness bound, compute the gradient of one minibatch and push it."""
+        self._context.spent_s = self._outer.spent_s  # replaced after every epoch
+        clock, bound, started = self.pusher.clock, self._settings.lead, time.perf_counter()
+        self.node.pull(self._context.run.params, clock, 0 if bound is None else max(0, clock - bound), begins=False)
+        self._context.record_time(started, 0.0, time.perf_counter() - started)
+        return self.pusher.minibatch(epoch, index)
+
+    def step(self, steps: WorkerSteps, epoch: int, index: int) -> Step:
+        """Run `update` as a step that all ranks of the job take, and check for stop requests periodically."""
+        part, sums = self.update(epoch, index)
+        if self._context.run.step % STOP_CHECK_STEPS == 0:
+            steps.agree()
+        return Step(sums._replace(rows=self._context.task.rows_of(index)), part.metrics, part.profile)
+
+    def pull_all(self) -> Array:
+        """Pull the weights once the servers have applied every push. Collective over the cell."""
+        progress = np.array([self.pusher.clock])
+        if self._settings.lead is None:
+            allreduce(self.comm, progress, algorithm="tree")
+        return self.node.pull_all(self.pusher.clock, int(progress[0]), None)
+
+
+def _restrict_groups(new_group: NewGroup, sizes: Sequence[int], index: int) -> NewGroup:
+    """Give cell `index` its own rank numbering inside process groups that all cells create together.
+
+    Every cell must add the same number of service endpoints to its ranks.
+    """
+
+    def join(name: str, endpoints: Sequence[Endpoint]) -> list[Transport]:
+        services = endpoints[0].size - sizes[index]
+        offset, total = sum(sizes[:index]) + index * services, sum(sizes) + len(sizes) * services
+        shifted = [Endpoint(offset + rank, total, tuple(offset + p for p in peers)) for rank, _, peers in endpoints]
+        return [Subgroup(comm, range(offset, offset + endpoints[0].size)) for comm in new_group(name, shifted)]
+
+    return join
