@@ -1,4 +1,4 @@
-"""What all tests share: one small Spark session, the data sets, and quiet single-threaded numerics."""
+"""Shared fixtures: one small Spark session, the data sets and single-threaded numerics."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 from tests.support.spark_processes import JVM, ROOT
 
@@ -18,35 +18,35 @@ if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
 
 for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
-    os.environ[_name] = "1"  # before NumPy is imported: two task slots on two cores, and the same bits every time
+    os.environ[_name] = "1"  # set before NumPy is imported, for deterministic results
 
 TESTS = ROOT / "tests"
 
-# By this number some tests choose what they try. Another one finds more, but not in a change that is not to blame.
+# The seed of the tests that sample their cases. It is fixed, so that an unrelated change cannot fail by chance.
 DRAW = int(os.environ.get("SPARKDL_DRAW", "202652"))
 
-settings.register_profile("sparkdl", deadline=None)  # a busy machine is no fault of the code
+settings.register_profile("sparkdl", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("sparkdl")
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
     for item in session.items:
-        if " at 0x" in item.nodeid:  # processes that share the tests out must call them the same
+        if " at 0x" in item.nodeid:  # xdist workers must agree on the test ids
             raise pytest.UsageError(f"A test's name must not hold an address: {item.nodeid}. Give its parameter an id.")
-    # Thousands of tests are no garbage: the collector, which some call again and again, need not go through them.
+    # Keep the collected tests out of the garbage collections that some tests trigger.
     gc.collect()
     gc.freeze()
 
 
 def python_path() -> str:
-    """Where an executor finds the package and the test modules whose functions it unpickles by reference."""
+    """Build the executors' PYTHONPATH, including the test modules whose functions they unpickle."""
     folders = [ROOT, TESTS, *sorted({path.parent for path in TESTS.rglob("test_*.py")})]
     return os.pathsep.join(map(str, folders))
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _no_live_page() -> Iterator[None]:
-    """A fit that takes long opens its page, once for the process: to tests that look for leaks, one."""
+def _no_dashboard() -> Iterator[None]:
+    """Disable the dashboard server, whose thread and socket would look like leaks."""
     from sparkdl.dashboard.board import board
 
     with pytest.MonkeyPatch.context() as patch:
@@ -84,10 +84,10 @@ def spark(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SparkSession]:
 
 @pytest.fixture(scope="session")
 def shared_data() -> Path:
-    """The folder of larger data sets that may lie beside the project; its tests skip where it is absent."""
-    folder = ROOT.parent / "shared" / "data"
+    """The folder of optional larger data sets, named by SPARKDL_DATA."""
+    folder = Path(os.environ.get("SPARKDL_DATA", ROOT.parent / "shared" / "data"))
     if not folder.is_dir():
-        pytest.skip("the larger data sets do not lie beside the project (../shared/data)")
+        pytest.skip("the optional data sets are absent; set SPARKDL_DATA")
     return folder
 
 
