@@ -12,6 +12,10 @@ MAX_CONFIG_BYTES = 16 << 20
 MAX_CONFIG_DEPTH = 64  # nested TOML tables and arrays
 MAX_VIRTUAL_WORKERS = 65_536
 MAX_WORKERS = 65_536
+MAX_PARAMETERS = 1 << 38  # of one model; 1 TiB as float32
+MAX_BLOCKS = 1_000  # repeated blocks of a zoo model, or stacked recurrent layers
+MAX_TRIALS = 1_000_000
+MAX_RUNGS = 32
 
 MAX_HASH_BUCKETS = 1 << 31
 MAX_LIST_LENGTH = 100_000
