@@ -113,7 +113,7 @@ class Bench:
                 strategy=strategy,
                 callbacks=[watch],
                 workers=count,
-                master=self._backend(setting, hosts, folder),
+                backend=self._backend(setting, hosts, folder),
             )
             sent = sent_bytes(folder)
         return Result(

@@ -38,7 +38,7 @@ def step_s(data: Any, strategy: Strategy, net: Any, steps: int, batch: int, mast
     """Seconds of an update: the median over the epochs of a fit, the first left out."""
     training = Training(epochs=4, batch_size=batch, steps_per_epoch=steps)
     model = fit(
-        data, net, SPEC, optimizer=SGD(0.01, 0.9), training=training, strategy=strategy, workers=WORKERS, master=master
+        data, net, SPEC, optimizer=SGD(0.01, 0.9), training=training, strategy=strategy, workers=WORKERS, backend=master
     )
     return statistics.median(model.history["seconds"][1:]) / steps
 

@@ -71,7 +71,7 @@ def memory_row(
             training=training,
             strategy=strategy,
             workers=WORKERS,
-            master=ProcessBackend(WORKERS, Observe(folder)),
+            backend=ProcessBackend(WORKERS, Observe(folder)),
         )
         most = max(seen.memory for seen in observed(folder))
     assert np.isfinite(model.history["loss"]).all()
@@ -93,7 +93,7 @@ def idle(stages: int, microbatches: int, updates: int, asynchronous: bool = Fals
         training=Training(epochs=3, batch_size=ROWS // updates),
         strategy=ModelParallel(stages, microbatches=microbatches, cuts=cuts, asynchronous=asynchronous),
         workers=stages,
-        master="processes",
+        backend="processes",
     )
     return float(np.mean(model.history["idle_share"][1:]))  # the first epoch warms up
 
@@ -127,7 +127,7 @@ def sliced(strategy: Strategy, hosts: tuple[str, ...]) -> tuple[float, float]:
             training=training,
             strategy=strategy,
             workers=WORKERS,
-            master=ProcessBackend(WORKERS, Observe(folder, Enter(hosts)), DRIVER),
+            backend=ProcessBackend(WORKERS, Observe(folder, Enter(hosts)), DRIVER),
         )
         sent = max(seen.sent for seen in observed(folder)) / 1e6
     return min(model.history["seconds"][1:]) / 2, sent / 6
@@ -153,7 +153,7 @@ def update_s(strategy: Strategy, hosts: tuple[str, ...]) -> float:
         training=Training(epochs=5, batch_size=BATCH, steps_per_epoch=2),
         strategy=strategy,
         workers=WORKERS,
-        master=ProcessBackend(WORKERS, Enter(hosts), DRIVER),
+        backend=ProcessBackend(WORKERS, Enter(hosts), DRIVER),
     )
     return float(np.median(model.history["seconds"][1:])) / 2
 

@@ -99,7 +99,7 @@ def measured(
             training=training,
             strategy=strategy,
             workers=processes,
-            master=backend,
+            backend=backend,
         )
         table = [laps[WARM_UP:] for laps in laps_in(folder)]
     step_s = harmonic_mean((laps[-1].start - laps[0].start) / (len(laps) - 1) for laps in table)

@@ -22,30 +22,60 @@ def warn_deprecated(old: str, new: str) -> None:
     warnings.warn(f"{old} is deprecated; use {new} instead.", DeprecationWarning, stacklevel=level)
 
 
-def alias_arguments(owner: Any, name: str, renames: Mapping[str, str]) -> None:
-    """Make the function, method or class `owner.name` accept old keyword arguments, in place."""
-    label, target = name, inspect.getattr_static(owner, name)
-    # dataclasses.replace(obj, old=...) also passes the field's current value under its new name.
-    allow_both = dataclasses.is_dataclass(target)
-    if inspect.isclass(target):
-        owner, name, target = target, "__init__", target.__init__
-    function = getattr(target, "__func__", target)
+def adapt_calls(
+    function: Callable[..., Any],
+    adapt: Callable[[list[Any], dict[str, Any]], None] | None,
+    renames: Mapping[str, str | None],
+) -> Callable[..., Any]:
+    """Wrap a function so that it accepts calls written for an earlier release.
+
+    Args:
+        function: The current function.
+        adapt: Converts the positional and keyword arguments in place, after keywords have been renamed.
+        renames: Maps each old keyword to its new name, or to None if `adapt` handles it.
+    """
+    label = function.__qualname__.removesuffix(".__init__")
+    renamed = [(old, new) for old, new in renames.items() if new is not None]
 
     @functools.wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
-        for old in renames.keys() & kwargs.keys():
-            new = renames[old]
-            if new in kwargs and not allow_both:
-                raise InvalidTypeError(f"{label}() got both {new} and its old name {old}. Pass only {new}.")
-            warn_deprecated(f"{label}({old}=...)", f"{new}=...")
-            kwargs[new] = kwargs.pop(old)
-        return function(*args, **kwargs)
+        for old, new in renamed:
+            if old in kwargs:
+                # dataclasses.replace(obj, old=...) also passes the field's current value under its new name.
+                if new in kwargs and not (function.__name__ == "__init__" and dataclasses.is_dataclass(args[0])):
+                    raise InvalidTypeError(f"{label}() got both {new} and its old name {old}. Pass only {new}.")
+                warn_deprecated(f"{label}({old}=...)", f"{new}=...")
+                kwargs[new] = kwargs.pop(old)
+        positional = list(args)
+        if adapt is not None:
+            adapt(positional, kwargs)
+        return function(*positional, **kwargs)
 
+    aliases = {**getattr(function, "renamed_arguments", {}), **renames}
+    vars(wrapper).update(__signature__=_widen_signature(function, renames), renamed_arguments=aliases)
+    return wrapper
+
+
+def _widen_signature(function: Callable[..., Any], renames: Mapping[str, str | None]) -> inspect.Signature:
+    """Build a signature to which old calls bind: it has `**deprecated`, and renamed parameters default to `...`."""
     signature = inspect.signature(function)
-    parameters = list(signature.parameters.values())
+    parameters, optional = list(signature.parameters.values()), False
+    for index, parameter in enumerate(parameters):
+        optional = optional or parameter.name in renames.values()
+        if optional and parameter.default is parameter.empty and parameter.kind is parameter.POSITIONAL_OR_KEYWORD:
+            parameters[index] = parameter.replace(default=...)
     if parameters[-1].kind is not inspect.Parameter.VAR_KEYWORD:
         parameters.append(inspect.Parameter("deprecated", inspect.Parameter.VAR_KEYWORD))
-    vars(wrapper).update(__signature__=signature.replace(parameters=parameters), renamed_arguments=renames)
+    return signature.replace(parameters=parameters)
+
+
+def alias_arguments(owner: Any, name: str, renames: Mapping[str, str]) -> None:
+    """Make the function, method or class `owner.name` accept old keyword arguments, in place."""
+    target = inspect.getattr_static(owner, name)
+    if inspect.isclass(target):
+        owner, name, target = target, "__init__", target.__init__
+    function = getattr(target, "__func__", target)
+    wrapper = adapt_calls(function, None, renames)
     setattr(owner, name, wrapper if function is target else type(target)(wrapper))
 
 

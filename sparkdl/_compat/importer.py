@@ -15,7 +15,8 @@ from importlib.machinery import ModuleSpec
 from types import FrameType, ModuleType
 from typing import Any, TypeVar
 
-from sparkdl._compat.aliases import MOVED_MODULES, RENAMED_ARGUMENTS, RENAMED_MEMBERS, RENAMED_NAMES
+from sparkdl._compat import shims
+from sparkdl._compat.aliases import MOVED_MODULES, RENAMED_ARGUMENTS, RENAMED_MEMBERS, RENAMED_NAMES, SHIMS
 from sparkdl._compat.deprecation import alias_arguments, alias_member, warn_deprecated
 
 T = TypeVar("T")
@@ -39,7 +40,8 @@ def _group_by_module(rows: Mapping[str, T]) -> dict[str, dict[str, T]]:
 _NAMES = _group_by_module(RENAMED_NAMES)
 _MEMBERS = _group_by_module(RENAMED_MEMBERS)
 _ARGUMENTS = _group_by_module(RENAMED_ARGUMENTS)
-_MODULES_WITH_ALIASES = {*_NAMES, *_MEMBERS, *_ARGUMENTS, *(path.rpartition(".")[0] for path in MOVED_MODULES)}
+_SHIMS = _group_by_module(SHIMS)
+_MODULES_WITH_ALIASES = {*_NAMES, *_SHIMS, *_MEMBERS, *_ARGUMENTS, *(path.rpartition(".")[0] for path in MOVED_MODULES)}
 
 
 def install_aliases() -> None:
@@ -124,6 +126,8 @@ def _skip_next_assignment(package: ModuleType, protected: str) -> None:
 
 
 def _add_aliases(module: ModuleType) -> None:
+    for name, shim in _SHIMS.get(module.__name__, {}).items():
+        setattr(module, name, getattr(shims, shim)(getattr(module, name)))
     for path, renames in _ARGUMENTS.get(module.__name__, {}).items():
         *owners, name = path.split(".")
         alias_arguments(functools.reduce(getattr, owners, module), name, renames)
@@ -143,7 +147,7 @@ def _get_alias(module: str, fallback: Callable[[str], Any] | None, name: str) ->
         home, _, new = target.rpartition(":")
         home = resolve_module(home or module)
         if not _is_implicit_lookup(sys._getframe(1)):
-            warn_deprecated(path, f"{home}.{new}")
+            warn_deprecated(path, "your own implementation" if home == shims.__name__ else f"{home}.{new}")
         return functools.reduce(getattr, new.split("."), importlib.import_module(home))
     if resolve_module(path) != path:
         return importlib.import_module(path)

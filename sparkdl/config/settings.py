@@ -1,4 +1,4 @@
-"""What a fit computes, as flat keys and plain values, so that two fits can be told apart by the keys that differ."""
+"""Flattening a fit's hyperparameters to dotted keys, so that a checkpoint's can be compared with a new run's."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._compat import resolve_key
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.places import show
@@ -23,13 +24,13 @@ __all__ = ["Settings", "differences", "settings_of"]
 
 Settings = dict[str, Any]
 
-# How a run is watched, spread over workers and kept alive.
+# Keys that may change on resumption: they affect only monitoring, work distribution or fault tolerance.
 NO_MATTER = {
-    "data.dtype",  # as training.dtype says
-    "data.target",  # as the loss says
+    "data.dtype",  # follows from training.dtype
+    "data.target",  # follows from the loss
     "data.unlabelled",
     "training.dashboard",
-    "training.epochs",  # how far a run is to go: the caller's question
+    "training.epochs",  # checked separately, because it may increase
     "training.on_nonfinite",
     "training.profile",
     "training.validate_every",
@@ -44,6 +45,7 @@ NO_MATTER = {
             "depth",
             "factors",
             "few_slots",
+            "on_insufficient_slots",
             "group",
             "max_restarts",
             "memory_gb",
@@ -65,61 +67,67 @@ NO_MATTER = {
         )
     ),
 }
-EXACT = ("auto", "tree_aggregate", "allreduce", "model_parallel")  # modes that compute what one worker would
-CHANGES = ("optimizer", "schedule")  # sections that, without a name, change what a network brings: no key is unknown
-SHOWN = 8  # differences that a message lists
+EXACT_STRATEGIES = ("auto", "tree_aggregate", "allreduce", "model_parallel")  # equivalent to one worker
+OVERRIDE_SECTIONS = ("optimizer", "schedule")  # without a name these hold only overrides, so an added key is a change
+MAX_DIFFERENCES = 8
 
 
 def settings_of(**sections: Any) -> Settings:
-    """Every setting that changes what is computed, under the key that a configuration has for it, None included.
+    """Flatten the hyperparameters that affect the result to JSON values by dotted configuration key.
 
-    sections: objects by the names of their sections, such as `optimizer=Adam()`.
+    Args:
+        sections: Objects by section name, such as `optimizer=Adam()`.
     """
-    found = (entry for name, value in sections.items() for entry in _flat(name, value))
-    return {key: value for key, value in found if not any(f"{key}.".startswith(f"{no}.") for no in NO_MATTER)}
+    entries = (entry for name, value in sections.items() for entry in _flatten(name, value))
+    return {key: value for key, value in entries if not any(f"{key}.".startswith(f"{skip}.") for skip in NO_MATTER)}
 
 
 def differences(old: Mapping[str, Any] | None, new: Mapping[str, Any]) -> list[str]:
-    """Sentences "KEY was OLD, is NEW", for a few of the keys that differ; empty where both compute the same.
+    """Describe the first few hyperparameters that differ, as "KEY was OLD, is NEW".
 
-    Of an object that is another one, only the name is told. A key that `old` lacks was not known to the version that
-    wrote it, and version 0.1.0 wrote none.
+    If an object changed its type, only its name is reported. Keys missing from `old` are ignored, because they were
+    added by a later release.
     """
     if not old:
         return []
-    found: dict[str, str] = {}
-    changes = [name for name in CHANGES if f"{name}.name" not in old and f"{name}.name" not in new]
+    old, new = ({resolve_key(key, warn=False): value for key, value in side.items()} for side in (old, new))
+    messages: dict[str, str] = {}
+    overrides = [name for name in OVERRIDE_SECTIONS if f"{name}.name" not in old and f"{name}.name" not in new]
     for key in [*new, *(key for key in old if key not in new)]:
         before, after = old.get(key), new.get(key)
-        if before == after or any(key.startswith(f"{object_}.") for object_ in map(_object, found)):
+        if before == after or any(key.startswith(f"{object_}.") for object_ in map(_get_object_key, messages)):
             continue
-        late = any(settings.get("strategy.asynchronous") for settings in (old, new))
-        if key == "strategy.name" and {before, after} <= {*EXACT} and not late:
+        asynchronous = any(settings.get("strategy.asynchronous") for settings in (old, new))
+        if key == "strategy.name" and {before, after} <= {*EXACT_STRATEGIES} and not asynchronous:
             continue
-        if _object(key) or (key in old and key in new) or key.partition(".")[0] in changes:
-            found[key] = f"{key} was {_text(before)}, is {_text(after)}"
-    told = list(found.values())
-    return told if len(told) <= SHOWN else [*told[:SHOWN], f"and {len(told) - SHOWN} more"]
+        if _get_object_key(key) or (key in old and key in new) or key.partition(".")[0] in overrides:
+            messages[key] = f"{key} was {_format_value(before)}, is {_format_value(after)}"
+    lines = list(messages.values())
+    return (
+        lines
+        if len(lines) <= MAX_DIFFERENCES
+        else [*lines[:MAX_DIFFERENCES], f"and {len(lines) - MAX_DIFFERENCES} more"]
+    )
 
 
-def _object(key: str) -> str:
-    """The object whose name a key tells; empty for any other key."""
+def _get_object_key(key: str) -> str:
+    """Return the prefix of a key that ends in ".name" or ".kind", or "" for any other key."""
     rest, _, last = key.rpartition(".")
     return rest if last in ("name", "kind") else ""
 
 
-def _text(value: Any) -> str:
+def _format_value(value: Any) -> str:
     return "absent" if value is None else show(value)
 
 
-def _flat(key: str, value: Any) -> Iterator[tuple[str, Any]]:
-    if isinstance(value, Training):  # its parts have their keys in one table
+def _flatten(key: str, value: Any) -> Iterator[tuple[str, Any]]:
+    if isinstance(value, Training):  # nested objects such as Clip have their keys directly under [training]
         for name, slot in slots(TrainingConfig).items():
             if slot.path[0] == "settings":
-                held = value
+                field_value = value
                 for attribute in slot.path[1:]:
-                    held = getattr(held, attribute)
-                yield from _flat(f"{key}.{name}", held)
+                    field_value = getattr(field_value, attribute)
+                yield from _flatten(f"{key}.{name}", field_value)
     elif is_dataclass(value) and not isinstance(value, type):
         if value == Uncompressed():
             return
@@ -127,19 +135,19 @@ def _flat(key: str, value: Any) -> Iterator[tuple[str, Any]]:
         yield f"{key}.{tag}", name
         for f in fields(value):
             if f.init:
-                yield from _flat(f"{key}.{f.name}", getattr(value, f.name))
+                yield from _flatten(f"{key}.{f.name}", getattr(value, f.name))
     elif isinstance(value, Mapping):
         for name, item in value.items():
-            yield from _flat(f"{key}.{name}", item)
+            yield from _flatten(f"{key}.{name}", item)
     elif isinstance(value, list | tuple) and any(is_dataclass(item) for item in value):
         for i, item in enumerate(value):
-            yield from _flat(f"{key}[{i}]", item)
+            yield from _flatten(f"{key}[{i}]", item)
     else:
-        yield key, _plain(value)
+        yield key, _to_json(value)
 
 
-def _plain(value: Any) -> Any:
-    """A value that JSON gives back as it is; of others, what tells them apart."""
+def _to_json(value: Any) -> Any:
+    """Convert a value to JSON. Arrays become a checksum, and other objects become their qualified name."""
     if isinstance(value, np.generic):
         value = value.item()
     if isinstance(value, float) and not math.isfinite(value):
@@ -147,7 +155,7 @@ def _plain(value: Any) -> Any:
     if value is None or isinstance(value, bool | int | float | str):
         return value
     if isinstance(value, list | tuple):
-        return [_plain(item) for item in value]
+        return [_to_json(item) for item in value]
     if isinstance(value, np.ndarray):
         return f"array {value.shape} {zlib.crc32(value.tobytes()):08x}"
     named = value if hasattr(value, "__qualname__") else type(value)

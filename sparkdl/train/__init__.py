@@ -1,4 +1,4 @@
-"""Training without Spark: the task, what a worker computes, the loop, and all that watches it."""
+"""The training loop, callbacks, metrics and checkpoints. This package does not depend on Spark."""
 
 from sparkdl.storage.files import Files, LocalFiles
 from sparkdl.train.callbacks.base import BestModel, Callback, EarlyStopping, HistoryFile, StopAtValue, TimeBudget

@@ -1,4 +1,4 @@
-"""What is to be trained, and how: one frozen value that travels to every worker once."""
+"""Training hyperparameters, and the immutable description of a fit that is sent to each worker."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from sparkdl.data import Augmentation, DataInfo, Plan
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import COUNT, POSITIVE, DefaultInt, Interval, check_fields, listening_at
 from sparkdl.inputs import Inputs
+from sparkdl.limits import MAX_VIRTUAL_WORKERS, check_limit
 from sparkdl.nn import Model
 from sparkdl.optim import Clip, ConstantRate, Optimizer, Schedule
 from sparkdl.optim.rule import ElementwiseRule
@@ -23,18 +24,35 @@ __all__ = ["Task", "Training"]
 
 @dataclass(frozen=True)
 class Training:
-    """Settings of a training run that hold in every mode.
+    """Training hyperparameters that apply to every strategy.
 
-    `batch_size` is the global number of rows of a minibatch, over all workers. An update sums the gradients of
-    `accumulate` consecutive minibatches, exactly as one minibatch of `accumulate * batch_size` rows would.
-    `augment` are random changes of the training images, one after the other, drawn for each row in each epoch. With
-    `mixup`, the alpha of a Beta distribution, each row is mixed with another of the minibatch (Zhang et al. 2018), one
-    that the same worker has: the mixtures depend on the number of workers. Figures of training then tell of them.
-    With `virtual_workers`, the number of workers does not change a bit of the result: so many virtual workers share the
-    rows of each minibatch, and a real one does the work of several. 32 rows or more for each of them keep it fast.
-    `on_nonfinite` says what a NaN or infinite gradient does: "error" ends the run, "skip" counts it and leaves the
-    weights as they are. `dashboard` is where the driver serves the live page of the fit: on this machine alone (True),
-    nowhere, on a port of this machine, or at "HOST:PORT".
+    Args:
+        epochs: Number of passes over the training data. If not given, the "tabular" preset chooses it.
+        batch_size: Global minibatch size, summed over all workers. If not given, the "tabular" preset chooses it.
+        accumulate: Number of minibatches whose gradients are accumulated for each update.
+        virtual_workers: Splits each minibatch into this many fixed shares, which makes results bitwise identical for
+            any number of real workers. It is efficient with at least 32 rows per share.
+        steps_per_epoch: Number of updates per epoch. By default an epoch uses all rows.
+        validate_every: Number of epochs between validations. The last epoch is always validated.
+        seed: Seed for initialization, shuffling, dropout and augmentation.
+        dtype: Floating-point type of the parameters.
+        clip: Gradient clipping.
+        augment: Random image transformations, applied in order and redrawn for each row in each epoch.
+        mixup: Alpha of the Beta distribution for mixup (Zhang et al. 2018). Rows are paired within a worker, so results
+            depend on the number of workers. Training metrics are computed on the mixed rows.
+        on_nonfinite: Whether a NaN or infinite gradient raises an error ("error") or skips the update ("skip").
+        profile: Whether to time each phase and layer of every update.
+        dashboard: Where the driver serves the dashboard: True for a free port on localhost, a port number, "HOST:PORT",
+            or False to disable it.
+        embedding_updates: "sparse" updates only the rows of large embedding tables that a minibatch uses (as in lazy
+            Adam), and "dense" updates all rows. "auto" is sparse if the strategy supports it, and warns otherwise.
+
+    Raises:
+        ValueError: If a value is out of range.
+
+    Example:
+        >>> Training(epochs=5, batch_size=128).batch_size
+        128
     """
 
     epochs: int = field(default=DefaultInt(10), metadata=COUNT)
@@ -55,9 +73,7 @@ class Training:
 
     def __post_init__(self) -> None:
         check_fields(self)
-        for name, known in (("dtype", ("float32", "float64")), ("on_nonfinite", ("error", "skip"))):
-            if getattr(self, name) not in known:
-                raise InvalidValueError(f"{name} must be one of {', '.join(known)}; got {getattr(self, name)!r}.")
+        check_limit("training.virtual_workers", self.virtual_workers or 0, MAX_VIRTUAL_WORKERS)
         try:
             listening_at(self.dashboard)
         except ValueError as e:
@@ -66,9 +82,20 @@ class Training:
 
 @dataclass(frozen=True)
 class Task:
-    """Everything a worker or the driver needs to take part in one fit, save data and weights.
+    """Immutable description of a fit: everything that a worker needs except the data and the weights.
 
-    `fit_id` tells fits apart that run in the same processes. A `teacher` adds its predictions to what is learnt.
+    Args:
+        fit_id: Distinguishes fits that share worker processes.
+        model: Network, loss and input shape.
+        optimizer: Update rule and base learning rate.
+        training: Training hyperparameters.
+        info: Row counts, shapes and preprocessing of the data.
+        metrics: Metrics to compute.
+        schedule: Learning rate schedule.
+        teacher: Teacher model for knowledge distillation.
+
+    Raises:
+        ConfigError: If a training option is incompatible with the data or with distillation.
     """
 
     fit_id: str
@@ -82,27 +109,27 @@ class Task:
 
     def __post_init__(self) -> None:
         if self.teacher is not None and self.training.mixup is not None:
-            raise ConfigError("training.mixup changes the rows that a teacher is asked about. Leave it out.")
+            raise ConfigError("training.mixup cannot be combined with distillation from a teacher. Remove mixup.")
         if self.training.augment and len(self.info.shape) != 3:
             raise ConfigError(
-                f"training.augment is for images (H, W, C); samples have shape {self.info.shape}. Set data.shape?"
+                f"training.augment is for images (H, W, C); samples have shape {self.info.shape}. Set data.shape."
             )
         if self.training.mixup and isinstance(self.info.shape, Inputs):
             raise ConfigError(
-                "training.mixup mixes the numbers of two samples; the columns of a table also become indices, which "
-                "cannot be mixed. Leave it out."
+                "training.mixup does not support tabular features, because category indices cannot be interpolated. "
+                "Remove mixup."
             )
-        steps, most = self.training.steps_per_epoch, -(-self._minibatches // self.training.accumulate)
-        if steps is not None and steps > most:
+        steps, max_steps = self.training.steps_per_epoch, -(-self._num_minibatches // self.training.accumulate)
+        if steps is not None and steps > max_steps:
             raise ConfigError(
-                f"training.steps_per_epoch lies in [1, {most}]: {self.info.train_rows:,} rows in minibatches of "
-                f"{self.training.batch_size:,}, {self.training.accumulate:,} to an update, make so many updates; got "
-                f"{steps}. Leave it out to use all rows."
+                f"training.steps_per_epoch must be at most {max_steps} for {self.info.train_rows:,} rows with "
+                f"batch_size={self.training.batch_size} and accumulate={self.training.accumulate}; got {steps}. "
+                "Omit it to use all rows."
             )
 
     @cached_property
     def tables(self) -> LargeTables | None:
-        """Tables of which an update needs few rows, and leaves the others alone; None: all parameters are alike."""
+        """The embedding tables that are updated sparsely, or None if all updates are dense."""
         t = self.training
         if (
             t.embedding_updates == "dense"
@@ -113,15 +140,17 @@ class Task:
         return LargeTables.of(self.model, t.batch_size * t.accumulate)
 
     @property
-    def _minibatches(self) -> int:
-        """Those that the rows make."""
+    def _num_minibatches(self) -> int:
+        """Number of minibatches in a full pass over the training rows."""
         return -(-self.info.train_rows // self.training.batch_size)
 
     @property
     def plan(self) -> Plan:
-        """Which rows form which minibatch; the same on every worker."""
+        """The assignment of rows to minibatches, which is identical on every worker."""
         t = self.training
-        minibatches = None if t.steps_per_epoch is None else min(t.steps_per_epoch * t.accumulate, self._minibatches)
+        minibatches = (
+            None if t.steps_per_epoch is None else min(t.steps_per_epoch * t.accumulate, self._num_minibatches)
+        )
         return Plan(self.info.train_rows, t.batch_size, t.seed, minibatches)
 
     @property
@@ -130,7 +159,7 @@ class Task:
         return -(-self.plan.steps // self.training.accumulate)
 
     def rows_of(self, index: int) -> int:
-        """Rows of update `index` of an epoch, over all workers."""
+        """Return the number of rows in update `index` of an epoch, summed over all workers."""
         plan, k = self.plan, self.training.accumulate
         ends = (min(i * k, plan.steps) * plan.batch_size for i in (index, index + 1))
         start, stop = (min(end, plan.rows) for end in ends)
@@ -138,5 +167,5 @@ class Task:
 
     @property
     def total_steps(self) -> int:
-        """Updates of the whole run."""
+        """Number of updates in all epochs."""
         return self.steps_per_epoch * self.training.epochs

@@ -1,4 +1,4 @@
-"""What a fit achieved, epoch by epoch: records, files, a table, a picture."""
+"""The per-epoch training history, with export and plotting."""
 
 from __future__ import annotations
 
@@ -6,10 +6,13 @@ import csv
 import io
 import json
 import math
+import os
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from sparkdl.errors import InvalidValueError, MissingDependencyError
+from sparkdl._plotting import create_subplots, escape_label, save_figure
+from sparkdl._text import format_table
+from sparkdl.errors import InvalidValueError, SparkdlError
 from sparkdl.storage.records import jsonable
 
 if TYPE_CHECKING:
@@ -24,15 +27,30 @@ NOT_PLOTTED = {"epoch", "step", "rows", "lr", "samples_per_s", "skipped", "slowe
 TABLE_ROWS = 20  # epochs shown from the start and the end of a long history
 
 
+class UnknownMetricError(SparkdlError, KeyError):
+    """The history contains no metric with the requested name."""
+
+
 class History:
-    """One record an epoch: `history["val_accuracy"]` is the list of that figure, `history[-1]` the last record."""
+    """The metrics of each epoch, indexable by metric name or by epoch position.
+
+    Args:
+        records: One mapping from metric name to value per epoch.
+
+    Example:
+        >>> history = History([{"epoch": 1, "loss": 0.9}, {"epoch": 2, "loss": 0.4}])
+        >>> history["loss"]
+        [0.9, 0.4]
+        >>> history[-1]
+        {'epoch': 2, 'loss': 0.4}
+    """
 
     def __init__(self, records: Iterable[Mapping[str, Any]] = ()) -> None:
         self.records: list[EpochRecord] = [dict(r) for r in records]
 
     def append(self, record: Mapping[str, Any]) -> None:
-        """Add one epoch's figures; names may differ between epochs (validation need not run in each)."""
-        self.records.append({name: _plain(value) for name, value in record.items()})
+        """Add an epoch's record. Records may have different keys, since not every epoch is validated."""
+        self.records.append({name: _to_builtin(value) for name, value in record.items()})
 
     def __len__(self) -> int:
         return len(self.records)
@@ -47,31 +65,35 @@ class History:
         return any(name in r for r in self.records)
 
     def __getitem__(self, name: str | int) -> Any:
-        """By name: that figure of every epoch, NaN where an epoch has none. By number: that epoch's record.
+        """Return a metric's value in every epoch (NaN if absent), or the record at an integer position.
 
-        Errors: KeyError naming the known figures, IndexError.
+        Raises:
+            KeyError: If no epoch has the metric.
+            IndexError: If the position is out of range.
         """
         if isinstance(name, int):
             return self.records[name]
         if name not in self:
-            raise KeyError(f"no figure {name!r} in this history; it holds: {', '.join(self.names) or 'nothing yet'}.")
+            raise UnknownMetricError(
+                f"The history has no metric {name!r}. Available: {', '.join(self.names) or 'none'}."
+            )
         return [r.get(name, math.nan) for r in self.records]
 
     @property
     def names(self) -> list[str]:
-        """Every figure that occurs, in order of appearance."""
+        """The names of all recorded metrics, in order of first appearance."""
         return list(dict.fromkeys(name for r in self.records for name in r))
 
     def to_json(self) -> str:
-        """A JSON list of records. NaN and infinities, which JSON lacks, are the strings "nan", "inf" and "-inf"."""
+        """Serialize the records as a JSON list. Non-finite numbers become "nan", "inf" and "-inf"."""
         return json.dumps([jsonable(r) for r in self.records], indent=1, allow_nan=False)
 
     def to_json_lines(self) -> str:
-        """The same records, one a line."""
+        """Serialize the records as JSON Lines, one epoch per line."""
         return "".join(json.dumps(jsonable(r), allow_nan=False) + "\n" for r in self.records)
 
     def to_csv(self) -> str:
-        """A header and one line an epoch; figures that an epoch has not are empty, lists are JSON text."""
+        """Serialize the records as CSV with a header. Absent metrics are empty, and lists are written as JSON."""
         out = io.StringIO()
         writer = csv.DictWriter(out, self.names, restval="", lineterminator="\n")
         writer.writeheader()
@@ -81,57 +103,54 @@ class History:
 
     @classmethod
     def from_json(cls, text: str) -> History:
-        """From `to_json` or `to_json_lines`."""
+        """Parse a history from the output of `to_json` or `to_json_lines`."""
         stripped = text.strip()
         records = json.loads(stripped) if stripped.startswith("[") else map(json.loads, stripped.splitlines())
-        return cls(map(_restored, records))
+        return cls(map(_parse_nonfinite, records))
 
     def __repr__(self) -> str:
-        """A table of the numeric figures, one row an epoch; the middle of a long history is left out."""
+        """Format the scalar metrics as a table with one row per epoch, omitting the middle of a long history."""
         if not self.records:
             return "History: no epochs yet"
         names = [n for n in self.names if not any(isinstance(r.get(n), list) for r in self.records)]
-        rows = [[_cell(r.get(n)) for n in names] for r in self.records]
+        rows = [[_format_cell(r.get(n)) for n in names] for r in self.records]
         if len(rows) > TABLE_ROWS:
             half = TABLE_ROWS // 2
             rows = [*rows[:half], ["..."] * len(names), *rows[-half:]]
-        widths = [max(map(len, column)) for column in zip(names, *rows, strict=True)]
-        lines = ["  ".join(c.rjust(w) for c, w in zip(row, widths, strict=True)) for row in [names, *rows]]
-        return "\n".join(lines)
+        return format_table([names, *rows], align=">")
 
-    def plot(self, path: str | None = None) -> Figure:
-        """Loss and metrics over the epochs, training beside validation; written to `path` (.png, .svg, .pdf) if given.
+    def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
+        """Plot the training and validation curves of the loss and each metric.
 
-        Errors: ImportError naming the extra where matplotlib is missing, ValueError for a history without epochs.
+        Args:
+            path: Optional .png, .svg or .pdf file to write.
+
+        Returns:
+            The matplotlib figure.
+
+        Raises:
+            ImportError: If matplotlib is not installed.
+            ValueError: If the history has no metrics to plot.
         """
-        try:
-            from matplotlib import pyplot
-        except ImportError as e:
-            raise MissingDependencyError("History.plot needs matplotlib: pip install 'sparkdl-train[plot]'.") from e
-        panels = self._panels()
+        panels = self._list_panels()
         if not panels:
             raise InvalidValueError("There is nothing to plot: this history holds no epoch with a loss or a metric.")
         rows = math.ceil(len(panels) / 3)
         columns = math.ceil(len(panels) / rows)
-        fig, axes = pyplot.subplots(
-            rows, columns, figsize=(4.4 * columns, 3.2 * rows), squeeze=False, layout="constrained"
-        )
+        fig, axes = create_subplots(rows, columns, figsize=(4.4 * columns, 3.2 * rows), squeeze=False)
         for ax, name in zip(axes.flat, panels, strict=False):
-            self._draw(ax, name)
+            self._draw_panel(ax, name)
         for ax in axes.flat[len(panels) :]:
             ax.set_visible(False)
-        pyplot.close(fig)  # a notebook shows the returned figure, once
-        if path is not None:
-            fig.savefig(path, dpi=150)
-        return fig
+        return save_figure(fig, path, dpi=150)
 
-    def _panels(self) -> list[str]:
-        """Base names of the figures to draw: the loss first, then the metrics."""
-        plain = [n for n in self.names if all(isinstance(r.get(n, 0.0), int | float) for r in self.records)]
-        bases = dict.fromkeys(n.removeprefix("val_") for n in plain if n not in NOT_PLOTTED and not _is_time(n))
+    def _list_panels(self) -> list[str]:
+        """List the metrics to plot, without their "val_" prefix and with the loss first."""
+        scalars = [n for n in self.names if all(isinstance(r.get(n, 0.0), int | float) for r in self.records)]
+        bases = dict.fromkeys(n.removeprefix("val_") for n in scalars if n not in NOT_PLOTTED and not _is_time(n))
         return sorted(bases, key=lambda n: n != "loss")
 
-    def _draw(self, ax: Axes, name: str) -> None:
+    def _draw_panel(self, ax: Axes, name: str) -> None:
         epochs = [r.get("epoch", i) for i, r in enumerate(self.records, 1)]
         marker = "o" if len(epochs) <= 30 else None
         for key, label, colour in ((name, "training", "tab:blue"), (f"val_{name}", "validation", "tab:orange")):
@@ -140,7 +159,7 @@ class History:
             ]
             if points:
                 ax.plot(*zip(*points, strict=True), color=colour, label=label, lw=1.8, marker=marker, ms=3.5)
-        ax.set_title(name.replace("_", " "), fontsize=11, loc="left")
+        ax.set_title(escape_label(name.replace("_", " ")), fontsize=11, loc="left")
         ax.set_xlabel("epoch")
         ax.locator_params(axis="x", integer=True)
         ax.grid(alpha=0.25, lw=0.6)
@@ -153,20 +172,20 @@ def _is_time(name: str) -> bool:
     return name == "seconds" or name.endswith("_s")
 
 
-def _plain(value: Any) -> Any:
-    """NumPy scalars and arrays as Python numbers and lists."""
+def _to_builtin(value: Any) -> Any:
+    """Convert NumPy scalars and arrays to Python numbers and lists."""
     return value.tolist() if hasattr(value, "tolist") else value
 
 
-def _restored(value: Any) -> Any:
+def _parse_nonfinite(value: Any) -> Any:
     if isinstance(value, dict):
-        return {k: _restored(v) for k, v in value.items()}
+        return {k: _parse_nonfinite(v) for k, v in value.items()}
     if isinstance(value, list):
-        return [_restored(v) for v in value]
+        return [_parse_nonfinite(v) for v in value]
     return float(value) if value in ("nan", "inf", "-inf") else value
 
 
-def _cell(value: Any) -> str:
+def _format_cell(value: Any) -> str:
     if value is None:
         return ""
     if isinstance(value, float):

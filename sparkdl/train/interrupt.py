@@ -1,7 +1,7 @@
-"""Ctrl-C and SIGTERM: the first one stops training after the step at hand, the second at once.
+"""Graceful handling of Ctrl-C and SIGTERM.
 
-What was stopped then ends its caller, too: a script or a notebook's cell with several fits must not go on with a model
-that is half-trained.
+The first signal stops training after the current step, and a second one stops it immediately. The signal is then
+propagated to the caller, so that a script does not continue with a half-trained model.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ __all__ = ["INTERRUPTED", "OnInterrupt", "Stoppable", "pass_on", "stop_on_interr
 log = logging.getLogger(__name__)
 
 INTERRUPTED = "interrupted"
-OnInterrupt = Literal["raise", "return"]  # what the caller of something that was stopped gets
+OnInterrupt = Literal["raise", "return"]  # whether to raise `Interrupted` or return the partial result
 
 
 class Stoppable(Protocol):
-    """What can be asked to end, such as a `Run`; the first reason is kept, and the signal that gave it, if any."""
+    """A fit or search that accepts stop requests, and records the first reason and the signal behind it."""
 
     stop_reason: str | None
     signal: int | None
@@ -36,9 +36,9 @@ class Stoppable(Protocol):
 
 @contextmanager
 def stop_on_interrupt(run: Stoppable) -> Iterator[None]:
-    """While open, SIGINT and SIGTERM stop the run; a second one raises KeyboardInterrupt.
+    """Turn the first SIGINT or SIGTERM into a stop request, and the second into KeyboardInterrupt.
 
-    Signals reach the main thread only: a fit on another thread is left to its caller.
+    The context manager has no effect outside the main thread, because only that thread receives signals.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -47,27 +47,34 @@ def stop_on_interrupt(run: Stoppable) -> Iterator[None]:
     def handle(number: int, frame: FrameType | None) -> None:
         if run.stop_reason == INTERRUPTED:
             raise KeyboardInterrupt
-        log.warning("interrupted: stopping after this step; once more to stop at once")
+        log.warning("interrupted: stopping after this step; interrupt again to stop immediately")
         run.signal = number
         run.stop(INTERRUPTED)
 
-    before = {number: signal.signal(number, handle) for number in (signal.SIGINT, signal.SIGTERM)}
+    previous_handlers = {number: signal.signal(number, handle) for number in (signal.SIGINT, signal.SIGTERM)}
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)
 
 
 def pass_on(number: int | None, what: str, result: Any) -> None:
-    """Let a signal that has stopped something in good order do what it does to the rest of the program.
+    """Propagate a signal that was deferred for a graceful stop.
 
-    SIGTERM ends the process, or goes to the handler that its owner has set. Ctrl-C raises `Interrupted`, which has the
-    result. what: was stopped, and how far it came. Without a signal nothing happens.
+    SIGTERM is sent to the process again, which terminates it or runs the application's handler.
+
+    Args:
+        number: The signal number. If None, the function does nothing.
+        what: Message that describes what was interrupted.
+        result: Partial result to attach to the exception.
+
+    Raises:
+        Interrupted: If there was a signal and it did not terminate the process.
     """
     if number is None:
         return
     if number == signal.SIGTERM:
-        log.warning("%s; now the signal ends the process", what)
+        log.warning("%s; terminating because of SIGTERM", what)
         os.kill(os.getpid(), number)
-    raise Interrupted(f"{what}. What there is so far is the attribute `result` of this exception.", result)
+    raise Interrupted(f"{what}. The partial result is in this exception's `result` attribute.", result)

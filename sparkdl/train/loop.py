@@ -1,4 +1,4 @@
-"""The training loop, written once: epochs, steps, validation, callbacks, checkpoints, whatever the mode."""
+"""The training loop shared by all strategies: epochs, steps, validation, callbacks and checkpoints."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from sparkdl.train.interrupt import stop_on_interrupt
 from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.sparse.dirty_rows import RowMarks
 from sparkdl.train.state import Run
-from sparkdl.train.step import allocator as memory
+from sparkdl.train.step import allocator
 from sparkdl.train.steps import Steps
 from sparkdl.train.update import StepSums, rate_at
 
@@ -26,13 +26,22 @@ log = logging.getLogger(__name__)
 
 
 class Loop:
-    """Drives one fit, on the driver or, where workers train among themselves, on each of them.
+    """Runs the training loop, on the driver or, for peer-to-peer strategies, on every worker.
 
-    A strategy hands `fit` its steps. One whose steps are made elsewhere keeps the fit open with `watching` and passes
-    on what it hears to `step_end`, `epoch_end` and `save`.
+    A strategy passes its `Steps` to `fit`. If the steps run remotely, the driver instead enters `watching` and forwards
+    the workers' reports to `step_end`, `epoch_end` and `save`.
 
-    Order at the end of an epoch: validation, schedule, history, callbacks in their order, checkpoint. Hence a
-    checkpoint knows what the callbacks concluded, and a resumed run goes on exactly where it stopped.
+    An epoch ends with validation, the schedule, the history, the callbacks and the checkpoint, in that order. The
+    checkpoint therefore includes the callbacks' decisions.
+
+    Args:
+        task: Model, optimizer and hyperparameters.
+        run: Training state, updated in place.
+        callbacks: Callbacks, called in order.
+        checkpoints: Checkpoint writer, or None.
+
+    Raises:
+        ConfigError: If the schedule monitors an unknown metric.
     """
 
     def __init__(
@@ -43,21 +52,21 @@ class Loop:
         self.callbacks = Callbacks(callbacks)
         self.checkpoints = checkpoints
         self.profile = Profile("driver") if task.training.profile else None
-        self._made = 1  # updates in the last step
+        self._last_step_updates = 1
         run.epochs, run.steps_per_epoch = task.training.epochs, task.steps_per_epoch
-        run.figures = self._figures()
+        run.figures = self._list_record_keys()
         run.marks = None if task.tables is None else RowMarks(task.model.layout, task.tables)
-        watched, metrics = task.schedule.watches, self._metrics()  # not times: workers would not agree on them
+        watched, metrics = task.schedule.watches, self._list_metrics()  # excludes times, which differ by worker
         if watched is not None and watched not in metrics:
-            raise ConfigError(f"schedule.monitor must name a metric; {watched!r} is none of {', '.join(metrics)}.")
+            raise ConfigError(f"schedule.monitor must name a metric; got {watched!r}. Available: {', '.join(metrics)}.")
 
     def span(self, name: str) -> AbstractContextManager[None]:
-        """Time a phase when a profile is kept."""
+        """Return a context manager that times the phase `name` if profiling is enabled."""
         return nullcontext() if self.profile is None else self.profile.span(name)
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """The frame of a fit: interrupts stop it, callbacks begin, and end or hear why it failed; a last checkpoint."""
+        """Handle interrupts, call the callbacks' start and end hooks, and write the final checkpoint on exit."""
         with stop_on_interrupt(self.run):
             self.callbacks.begin(self.run)
             try:
@@ -66,57 +75,59 @@ class Loop:
                 self.callbacks.failed(self.run, e)
                 raise
             finally:
-                memory.release()
+                allocator.release()
             if self.checkpoints is not None:
                 self.callbacks.collect(self.run)
                 self.checkpoints.finish(self.run)
             self.callbacks.end(self.run)
 
     def fit(self, steps: Steps) -> None:
-        """Train from where the run stands to the last epoch, or until someone stops the run."""
+        """Train with `steps` from the current state until the last epoch or a stop request."""
         with self.watching():
             self.train(steps)
 
     def train(self, steps: Steps) -> None:
-        """The epochs alone, outside the frame of `watching`."""
+        """Run the remaining epochs without the setup and teardown of `watching`."""
         run = self.run
         while run.epoch < self.task.training.epochs and run.stop_reason is None:
-            self._epoch(steps)
+            self._run_epoch(steps)
 
     def step_end(self, logs: Mapping[str, float]) -> None:
-        """Tell the callbacks of an update that the run holds."""
+        """Pass the logs of a completed update to the callbacks."""
         self.callbacks.step_end(self.run, logs)
 
     def epoch_end(self, record: Mapping[str, Any]) -> None:
-        """Tell history and callbacks of an epoch that the run holds."""
+        """Append a completed epoch's record to the history and pass it to the callbacks."""
         self.run.history.append(record)
         self.callbacks.epoch_end(self.run, record)
 
     def save(self) -> None:
-        """Write a checkpoint where one is due after the update or epoch that the run has just ended."""
+        """Write a checkpoint if one is due after the last update or epoch."""
         if self.checkpoints is not None:
             self.callbacks.collect(self.run)
-            (self.checkpoints.step_end if self.run.step_in_epoch else self.checkpoints.epoch_end)(self.run, self._made)
+            (self.checkpoints.step_end if self.run.step_in_epoch else self.checkpoints.epoch_end)(
+                self.run, self._last_step_updates
+            )
 
-    def _metrics(self) -> tuple[str, ...]:
+    def _list_metrics(self) -> tuple[str, ...]:
         names = self.task.metrics.names
         return (*names, *(f"val_{name}" for name in names)) if self.task.info.valid_rows else tuple(names)
 
-    def _figures(self) -> tuple[str, ...]:
-        return ("epoch", "step", *self._metrics(), "lr", "seconds", "samples_per_s")
+    def _list_record_keys(self) -> tuple[str, ...]:
+        return ("epoch", "step", *self._list_metrics(), "lr", "seconds", "samples_per_s")
 
-    def _epoch(self, steps: Steps) -> None:
+    def _run_epoch(self, steps: Steps) -> None:
         run = self.run
         if run.step_in_epoch == 0:
             run.epoch_metrics, run.epoch_rows, run.epoch_seconds = self.task.metrics.zeros(), 0, 0.0
         while run.step_in_epoch < self.task.steps_per_epoch:
-            if not self._step(steps) or run.stop_reason is not None:
+            if not self._run_step(steps) or run.stop_reason is not None:
                 break
-        if run.step_in_epoch >= self.task.steps_per_epoch:  # beyond it where a checkpoint was of longer epochs
+        if run.step_in_epoch >= self.task.steps_per_epoch:  # greater if the checkpoint had longer epochs
             self._end_epoch(steps)
 
-    def _step(self, steps: Steps) -> bool:
-        """One update; False where an interrupt took away what the step runs on."""
+    def _run_step(self, steps: Steps) -> bool:
+        """Run one update. Return False if it failed after a stop request, e.g. because Ctrl-C ended the JVM."""
         run, started = self.run, time.perf_counter()
         try:
             step = steps.step(run.epoch, run.step_in_epoch)
@@ -124,7 +135,7 @@ class Loop:
             run.note_changed(None)  # the step may have changed any row before it failed
             if run.stop_reason is None:
                 raise
-            log.info("the step that was interrupted did not end: %s", e)
+            log.info("the interrupted step did not complete: %s", e)
             return False
         run.note_changed(step.changed)
         if step.profile is not None:
@@ -135,14 +146,14 @@ class Loop:
         run.epoch_metrics += step.metrics
         run.epoch_rows += step.sums.rows
         run.step_in_epoch += step.updates
-        self._made = step.updates
+        self._last_step_updates = step.updates
         run.epoch_seconds += time.perf_counter() - started
-        self.step_end(self._step_logs(step.sums))
+        self.step_end(self._build_step_logs(step.sums))
         if run.step_in_epoch < self.task.steps_per_epoch:
             self.save()
         return True
 
-    def _step_logs(self, sums: StepSums) -> dict[str, float]:
+    def _build_step_logs(self, sums: StepSums) -> dict[str, float]:
         run = self.run
         return {
             "loss": self.task.model.loss.unit * sums.loss / sums.weight if sums.weight else 0.0,
@@ -160,7 +171,7 @@ class Loop:
             with self.span("evaluate"):
                 sums = steps.evaluate(run.params)
             record |= {f"val_{name}": value for name, value in task.metrics.results(sums).items()}
-        record["lr"] = rate_at(task, run.step - 1, run.schedule_state)  # that of the epoch's last update
+        record["lr"] = rate_at(task, run.step - 1, run.schedule_state)  # rate of the epoch's last update
         record["seconds"] = run.epoch_seconds
         record["samples_per_s"] = run.epoch_rows / max(run.epoch_seconds, 1e-9)
         record |= steps.figures()

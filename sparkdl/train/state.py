@@ -1,4 +1,4 @@
-"""Where one fit stands: everything that changes while it trains, and all that a checkpoint must hold."""
+"""The mutable state of a fit, which callbacks observe and checkpoints store."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.compiled import KernelStatus
 from sparkdl.storage.mapped import moved
 from sparkdl.storage.tensors import under
 from sparkdl.train.history import History
@@ -23,10 +24,12 @@ COUNTERS = ("epoch", "step", "step_in_epoch", "skipped", "epoch_rows", "epoch_se
 
 
 class RunState(NamedTuple):
-    """What training goes on from, in the form in which it travels and is stored.
+    """Serializable snapshot of the training state, as sent to workers and stored in checkpoints.
 
-    arrays: "params", "metrics", "opt/SLOT", "strategy/NAME"; with "rows", those called "params[rows]" and so on have of
-    large tables these alone (`TableRows`). values, as JSON has them: the counters "run", "schedule", "strategy".
+    Attributes:
+        arrays: "params", "metrics", "opt/NAME" and "strategy/NAME". A partial snapshot has "rows", and its arrays
+            "params[rows]" and so on hold only those rows of the sparse embedding tables (see `TableRows`).
+        values: JSON values under "run" (the counters), "schedule" and "strategy".
     """
 
     arrays: Mapping[str, Array]
@@ -35,21 +38,34 @@ class RunState(NamedTuple):
 
 @dataclass
 class Run:
-    """The mutable state of one fit, on the driver.
+    """The mutable state of one fit. Callbacks receive it in their hooks.
 
-    `params` is the flat vector [trainable | buffers], `opt_state` the optimizer's slots. `epoch` counts finished
-    epochs, `step` the updates done since the start and `step_in_epoch` those done in the epoch under way, 0 between
-    two epochs; `skipped` counts the updates left out as not finite. `schedule_state` and `callback_state` hold what
-    the schedule and the callbacks must remember, `strategy_state` (plain values and arrays) what the mode must. There
-    is no random state: every generator is seeded by (seed, purpose, epoch, ...), so these counters fix it.
-    `epoch_metrics` are the sums of the epoch under way, a vector of the fit's MetricSet, `epoch_rows` the rows of its
-    updates and `epoch_seconds` the time they took.
+    There is no random state: every generator is seeded from the seed and the counters. The attributes from `signal` on
+    are not stored in checkpoints.
 
-    `epochs`, `steps_per_epoch`, `figures`, the names that epoch records will hold, and `settings`, by the keys that a
-    configuration has for them, describe the plan of this fit. They are set anew when it begins (empty or 0: not known)
-    and are no part of a checkpoint. Neither are `workers`, of which the driver learns while they train, `profile`,
-    the time by layer of the updates that were timed, `signal`, which has stopped it, and `marks` of the rows of large
-    tables that have changed (None: there are no such tables).
+    Attributes:
+        params: Flat vector of trainable parameters followed by buffers.
+        opt_state: Optimizer state.
+        epoch: Number of completed epochs.
+        step: Number of updates since the start of training.
+        step_in_epoch: Number of updates in the current epoch; 0 between epochs.
+        skipped: Number of updates skipped because of non-finite gradients.
+        epoch_metrics: `MetricSet` sums of the current epoch.
+        epoch_rows: Rows processed in the current epoch.
+        epoch_seconds: Time spent on updates in the current epoch.
+        strategy_state: JSON values and arrays that the strategy needs in order to resume.
+        schedule_state: State of the learning rate schedule.
+        callback_state: State of each callback, by class name.
+        history: Records of the completed epochs.
+        stop_reason: Why training was asked to stop, or None.
+        signal: Number of the signal that interrupted training, or None.
+        epochs: Planned number of epochs; 0 if unknown.
+        steps_per_epoch: Updates per epoch; 0 if unknown.
+        figures: Names of the metrics in epoch records; empty if unknown.
+        settings: Hyperparameters by dotted configuration key.
+        workers: Resource usage that the workers have reported.
+        profile: Per-layer times of the profiled updates.
+        marks: Tracker of changed embedding rows; None without sparse embedding tables.
     """
 
     params: Array
@@ -76,31 +92,36 @@ class Run:
     marks: RowMarks | None = None
 
     def move_to_disk(self) -> None:
-        """Moves large arrays into files, for a driver with less memory than all workers together."""
+        """Move parameters and optimizer state to memory-mapped files, to reduce the driver's memory use."""
         self.params = moved(self.params)
         self.opt_state = {name: moved(slot) for name, slot in self.opt_state.items()}
 
     def counters(self) -> dict[str, Any]:
-        """How far the fit has come, as plain numbers."""
+        """Return the progress counters, such as epoch and step, by name."""
         return {name: getattr(self, name) for name in COUNTERS}
 
     def count_from(self, counters: Mapping[str, Any]) -> None:
-        """Take over what `counters` returned. Errors: KeyError."""
+        """Set the progress counters from the result of `counters`."""
         for name in COUNTERS:
             setattr(self, name, counters[name])
 
     def state(self) -> RunState:
-        """All but history, callbacks and the reason to stop, which are the driver's alone; arrays are not copied."""
+        """Return a snapshot that shares this state's arrays. It omits history, callbacks and the stop reason."""
         strategy, values = split_state("strategy/", self.strategy_state)
         arrays = {"params": self.params, "metrics": self.epoch_metrics} | strategy
         arrays |= {f"opt/{name}": slot for name, slot in self.opt_state.items()}
         return RunState(arrays, {"run": self.counters(), "schedule": self.schedule_state, "strategy": values})
 
     def restore(self, state: RunState) -> None:
-        """Go to where `state` was taken: parameters and slots in place; other arrays become this run's own.
+        """Load a snapshot, overwriting parameters and optimizer state in place.
 
-        One with some rows of large tables leaves the others as they are. Errors: KeyError, and ValueError for
-        parameters or slots of another shape.
+        Args:
+            state: The snapshot. Its other arrays are adopted without copying. A partial snapshot changes only the
+                embedding rows that it contains.
+
+        Raises:
+            KeyError: If the snapshot is incomplete.
+            ValueError: If an array has a different shape.
         """
         arrays, values = state
         rows = arrays.get(ROWS)
@@ -108,41 +129,45 @@ class Run:
             assert self.marks is not None
             arrays = self.marks.of(rows).put(arrays, self.state().arrays)
         self.note_changed(rows)
-        _fill(self.params, arrays["params"])
+        _copy_into(self.params, arrays["params"])
         for name, slot in under("opt/", arrays).items():
-            _fill(self.opt_state.setdefault(name, slot), slot)
+            _copy_into(self.opt_state.setdefault(name, slot), slot)
         self.epoch_metrics = arrays["metrics"]
         self.count_from(values["run"])
         self.schedule_state = dict(values["schedule"])
         self.strategy_state = {**values["strategy"], **under("strategy/", arrays)}
 
     def note_changed(self, rows: Array | None) -> None:
-        """Note which rows of large tables have changed, by their numbers; None: any may have."""
+        """Mark rows of the sparse embedding tables as changed. None marks all rows."""
         if self.marks is not None:
             self.marks.add(rows)
 
     def changed_rows(self) -> TableRows | None:
-        """The rows of large tables that have changed since the state was last taken; None: any may have."""
+        """Return the embedding rows changed since the marks were cleared, or None if any may have changed."""
         return None if self.marks is None else self.marks.changed()
 
-    def note_job(self, shares: Mapping[int, tuple[str, Usage]], seconds: float) -> None:
-        """Note what the workers spent in a job of the driver, which took so long."""
+    def note_job(
+        self, shares: Mapping[int, tuple[str, Usage]], seconds: float, *, kernels: Mapping[int, KernelStatus] = {}
+    ) -> None:
+        """Record each worker's resource usage in one driver-launched job that took `seconds`."""
         if self.workers is None or len(self.workers.places) != len(shares):
             self.workers = WorkerTable(len(shares), time.monotonic() - seconds)
         self.workers.add_job(shares, seconds)
+        for rank, status in kernels.items():
+            self.workers.record_kernels(rank, status)
 
     def stop(self, reason: str) -> None:
-        """Ask for the fit to end after the step or epoch under way; the first reason given is kept."""
+        """Ask training to stop after the current step. If called repeatedly, the first `reason` is kept."""
         if self.stop_reason is None:
             self.stop_reason = reason
 
 
-def _fill(own: Array, values: Array) -> None:
-    if own is not values:
-        np.copyto(own, values)
+def _copy_into(target: Array, values: Array) -> None:
+    if target is not values:
+        np.copyto(target, values)
 
 
 def split_state(prefix: str, state: Mapping[str, Any]) -> tuple[dict[str, Array], dict[str, Any]]:
-    """The arrays among named values, under names that begin with the prefix, and the others."""
+    """Split a state dict into its arrays, with `prefix` added to their names, and its other values."""
     arrays = {f"{prefix}{name}": value for name, value in state.items() if isinstance(value, np.ndarray)}
     return arrays, {name: value for name, value in state.items() if not isinstance(value, np.ndarray)}

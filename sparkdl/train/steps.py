@@ -1,4 +1,4 @@
-"""What a mode of training gives to the loop: how a step is made, and how figures of all workers come together."""
+"""The interface through which the training loop runs a strategy's updates."""
 
 from __future__ import annotations
 
@@ -13,10 +13,14 @@ __all__ = ["Step", "Steps"]
 
 
 class Step(NamedTuple):
-    """What has been done: sums over all workers, metric sums to add to the epoch's, a profile, and how many updates.
+    """The result of one call to `Steps.step`.
 
-    changed: the rows of large tables, as `LargeTables` numbers them, in which they have changed anything that the run
-    holds by parameter; None: any.
+    Attributes:
+        sums: Statistics summed over all workers.
+        metrics: Metric sums to add to the epoch's totals.
+        profile: Timings, if the step was profiled.
+        updates: Number of optimizer updates made.
+        changed: Sparse embedding rows whose parameters or state changed, or None if any may have changed.
     """
 
     sums: StepSums
@@ -27,29 +31,29 @@ class Step(NamedTuple):
 
 
 class Steps(ABC):
-    """How one mode makes the steps of a fit; all else is the loop's.
+    """The strategy-specific part of training: running updates and validation across the workers.
 
-    Where every worker runs a loop of its own, metric sums stay with it until `totals` brings them together.
+    If each worker runs its own loop, training metric sums stay local until `totals` reduces them.
     """
 
     @abstractmethod
     def step(self, epoch: int, index: int) -> Step:
-        """Make update `index` of the epoch, or as many from there on as the mode makes at once.
+        """Run update `index` of `epoch`, and any following updates that the strategy groups with it.
 
-        The run's parameters, optimizer state and step count change in place.
+        Parameters, optimizer state and the step counter change in place.
         """
 
     @abstractmethod
     def evaluate(self, params: Array) -> Array:
-        """Metric sums over the validation rows of all workers."""
+        """Return the metric sums of `params` over all workers' validation rows."""
 
     def totals(self, sums: Array) -> Array:
-        """An epoch's metric sums over all workers."""
+        """Reduce an epoch's training metric sums over all workers."""
         return sums
 
     def figures(self) -> dict[str, Any]:
-        """What the mode adds to the record of the epoch that has just ended."""
+        """Return strategy-specific metrics to add to the record of the completed epoch."""
         return {}
 
-    def agree(self) -> None:  # noqa: B027  # most modes have one loop
-        """Agree, after the callbacks have seen an epoch, with all workers that run this loop on whether it goes on."""
+    def agree(self) -> None:  # noqa: B027  # optional hook
+        """Synchronize the decision to stop or continue across workers, after an epoch's callbacks have run."""

@@ -1,4 +1,4 @@
-"""From reduced sums to the next parameters: the one place where sums are divided."""
+"""Applying an optimizer update from gradient sums that have been reduced over all workers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 
 class StepSums(NamedTuple):
-    """What one update added up: loss and weight as sums over its rows, and how the update was made."""
+    """Statistics of one update: summed loss and sample weight, row count, learning rate and gradient norm."""
 
     loss: float
     weight: float
@@ -34,21 +34,24 @@ class StepSums(NamedTuple):
 
 
 def learning_rate(task: Task, run: Run) -> float:
-    """lr of the next update: the optimizer's base rate times the schedule's factor."""
+    """Return the learning rate of the next update: the base rate times the schedule's factor."""
     return rate_at(task, run.step, run.schedule_state)
 
 
 def rate_at(task: Task, step: int, schedule_state: Mapping[str, Any]) -> float:
-    """lr of update `step`, counted from 0."""
+    """Return the learning rate of update `step`, counted from 0."""
     factor: Callable[..., float] = task.schedule.factor
     return task.optimizer.lr * factor(step, task.steps_per_epoch, task.total_steps, schedule_state)
 
 
 @dataclass(frozen=True)
 class OwnSlice:
-    """The slice of the trainable parameters that is updated here, with what lies in it, counted from its start.
+    """The range of trainable parameters that this worker updates.
 
-    norm: of the whole gradient, given the entries of this slice.
+    Attributes:
+        where: Position of the range in the flat parameter vector.
+        segments: Parameters within the range, with offsets relative to its start.
+        norm: Computes the global gradient norm from this worker's range of the gradient.
     """
 
     where: slice
@@ -59,37 +62,47 @@ class OwnSlice:
 def apply_update(
     task: Task, run: Run, sums: StepVector, mean: Array | None = None, own: OwnSlice | None = None
 ) -> StepSums:
-    """Update run.params and run.opt_state in place from the sums over all workers, which are used up; counts the step.
+    """Update the parameters, optimizer state and step counter of `run`, in place.
 
-    Trainable entries: the mean gradient is clipped, then the optimizer's rule. Buffers: sum / rows. mean: that
-    gradient, or of it the slice `own`, where it has been formed already.
+    The mean gradient is clipped and passed to the optimizer. Buffers are set to their sums divided by the row count. If
+    all sample weights are zero, only the step counter changes.
 
-    An update whose rows all weigh nothing changes nothing. Errors: TrainingError for a non-finite loss or gradient
-    where `on_nonfinite` is "error"; otherwise the update is skipped and counted in `run.skipped`.
+    Args:
+        task: Model, optimizer and hyperparameters.
+        run: Training state.
+        sums: Sums over all workers. They are overwritten.
+        mean: The mean gradient, or its range `own`, if it is already computed.
+        own: Range of parameters to update. Defaults to all.
+
+    Returns:
+        The statistics of the update.
+
+    Raises:
+        TrainingError: If the loss or gradient is not finite and `on_nonfinite` is "error".
     """
-    lr, length = learning_rate(task, run), 0.0
+    lr, grad_norm = learning_rate(task, run), 0.0
     own = own or OwnSlice(slice(0, sums.trainable), task.model.layout.trainable_segments, norm)
     if sums.weight > 0:
         mean = sums.mean() if mean is None else mean
-        length = task.training.clip.apply(mean, own.norm)
-        if is_usable(task, run, sums.loss, length):
+        grad_norm = task.training.clip.apply(mean, own.norm)
+        if is_usable(task, run, sums.loss, grad_norm):
             task.optimizer.step(run.params[own.where], mean, run.opt_state, lr, own.segments)
             if sums.buffers.size:
                 np.divide(sums.buffers, sums.rows, out=run.params[sums.trainable :])
     run.step += 1
-    return StepSums(sums.loss, sums.weight, sums.rows, lr, length)
+    return StepSums(sums.loss, sums.weight, sums.rows, lr, grad_norm)
 
 
 def is_usable(task: Task, run: Run, loss: float, norm: float) -> bool:
-    """Whether loss and gradient are finite; if not, raises TrainingError or counts the skipped update."""
+    """Return whether loss and gradient norm are finite. If not, raise or count a skip, per `on_nonfinite`."""
     if math.isfinite(loss) and math.isfinite(norm):
         return True
-    what = f"step {run.step} (epoch {run.epoch + 1}): loss {loss:g}, gradient norm {norm:g}"
+    details = f"step {run.step} (epoch {run.epoch + 1}): loss {loss:g}, gradient norm {norm:g}"
     if task.training.on_nonfinite == "error":
         raise TrainingError(
-            f"A gradient must be finite; {what}. The weights are those before this step. Lower optimizer.lr, clip "
+            f"A gradient must be finite; {details}. The update was not applied. Lower optimizer.lr, clip "
             'with training.clip_norm, scale the features, or set training.on_nonfinite = "skip".'
         )
     run.skipped += 1
-    log.warning("skipped a non-finite update at %s (%d so far)", what, run.skipped)
+    log.warning("skipped a non-finite update at %s (%d so far)", details, run.skipped)
     return False

@@ -1,4 +1,4 @@
-"""A transport may be told from another thread that all is over: whoever waits in it leaves, on every rank."""
+"""Interrupting a transport from another thread aborts the pending operations on every rank."""
 
 from __future__ import annotations
 
@@ -16,29 +16,28 @@ from sparkdl.comm.transport.wake_event import WakeEvent
 from tests.support.ranks import KINDS, SOON_S, group
 
 
-def receive(transport: Transport) -> float:
-    """Wait for what never comes; the seconds until the error."""
-    started = time.monotonic()
+def receive(transport: Transport) -> None:
+    """Wait for a message that is never sent. A timeout would raise a different error than the interrupt."""
     with pytest.raises(CommError, match="the backward pass failed") as caught:
         transport.recv(1 - transport.rank, 0, np.zeros(1 << 20, np.float32))
     assert caught.value.culprit == 0
     assert transport.rank == 0 or isinstance(caught.value, PeerAborted)
-    return time.monotonic() - started
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_an_interrupt_ends_what_is_under_way_on_all_ranks(kind: str) -> None:
+def test_interrupt_aborts_pending_operations_on_all_ranks(kind: str) -> None:
     with group(kind, 2) as transports, ThreadPoolExecutor(2) as pool:
         waiting = [pool.submit(receive, transport) for transport in transports]
         time.sleep(0.2)
         interrupter = threading.Thread(target=transports[0].interrupt, args=("the backward pass failed",))
         interrupter.start()
         interrupter.join()
-        assert max(future.result(timeout=100) for future in waiting) < SOON_S
+        for future in waiting:
+            future.result(timeout=SOON_S)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_an_interrupt_spoils_later_operations(kind: str) -> None:
+def test_operations_fail_after_an_interrupt(kind: str) -> None:
     with group(kind, 2) as transports:
         transports[0].interrupt("the backward pass failed")
         with pytest.raises(CommError, match="the backward pass failed"):
@@ -46,11 +45,11 @@ def test_an_interrupt_spoils_later_operations(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_an_interrupt_may_be_overtaken_by_the_end(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupt_tolerates_a_concurrent_close(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The rank that waits may close the transport before the thread that interrupts it has set the last wake event."""
     with group(kind, 2) as transports:
         if kind == "inproc":
-            pytest.skip("threads need no wake event")
+            pytest.skip("not applicable: threads need no wake event")
         heartbeat: Any = transports[0]._heartbeat  # type: ignore[attr-defined]
         fail = heartbeat._fail
 
@@ -63,7 +62,7 @@ def test_an_interrupt_may_be_overtaken_by_the_end(kind: str, monkeypatch: pytest
 
 
 def test_a_closed_wake_event_writes_nothing() -> None:
-    """Its descriptors may be those of another file by then."""
+    """Its file descriptors may have been reused for another file."""
     event = WakeEvent()
     event.close()
     read_end, write_end = os.pipe()

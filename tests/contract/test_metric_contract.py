@@ -1,4 +1,4 @@
-"""What every metric promises, over the catalogue: sums over rows that add up, weights, no rows, dtypes, persistence."""
+"""Contract of all metrics: additive sums, sample weights, empty batches, dtypes and serialization."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def figures(case: MetricCase, acc: Array) -> dict[str, Any]:
     return MetricSet(case.loss, (case.metric,), case.out_shape).results(acc)
 
 
-def test_metrics_have_rows_and_names() -> None:
+def test_every_metric_is_in_the_catalogue_and_registry() -> None:
     exported = [getattr(package, name) for name in package.__all__]
     public = {c for c in exported if inspect.isclass(c) and issubclass(c, Metric) and not inspect.isabstract(c)}
     assert {type(case.metric) for case in METRICS} == public == set(REGISTRY.values())
@@ -47,7 +47,7 @@ def test_metrics_have_rows_and_names() -> None:
 @each_metric
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("weighted", [True, False])
-def test_shards_add_up(case: MetricCase, seed: int, weighted: bool) -> None:
+def test_shard_sums_add_up_to_the_total(case: MetricCase, seed: int, weighted: bool) -> None:
     z, y, w = batch(case)
     shard = np.random.default_rng(seed).integers(0, 5, ROWS)
     shard[shard == 3] = 0  # shard 3 has no rows
@@ -59,7 +59,7 @@ def test_shards_add_up(case: MetricCase, seed: int, weighted: bool) -> None:
 
 
 @each_metric
-def test_no_rows_add_nothing_and_give_no_figures(case: MetricCase) -> None:
+def test_empty_batch_gives_empty_results(case: MetricCase) -> None:
     z, y, w = batch(case, 0)
     for weights in (w, None):
         acc = sums(case, z, y, weights)
@@ -69,7 +69,7 @@ def test_no_rows_add_nothing_and_give_no_figures(case: MetricCase) -> None:
 
 
 @each_metric
-def test_a_weight_counts_a_row_that_often(case: MetricCase) -> None:
+def test_integer_weight_equals_repeating_the_row(case: MetricCase) -> None:
     z, y, _ = batch(case)
     times = np.random.default_rng(1).integers(0, 4, ROWS)
     weighted = sums(case, z, y, times.astype(float))
@@ -80,7 +80,7 @@ def test_a_weight_counts_a_row_that_often(case: MetricCase) -> None:
 
 
 @each_metric
-def test_rows_without_weight_do_not_matter(case: MetricCase) -> None:
+def test_zero_weight_rows_are_ignored(case: MetricCase) -> None:
     z, y, w = batch(case)
     w[::3] = 0
     kept = w > 0
@@ -91,7 +91,7 @@ def test_rows_without_weight_do_not_matter(case: MetricCase) -> None:
 
 
 @each_metric
-def test_sums_are_float64_and_inputs_are_left_alone(case: MetricCase) -> None:
+def test_sums_are_float64_and_inputs_are_unchanged(case: MetricCase) -> None:
     z, y, w = batch(case)
     z, w = z.astype(np.float32), w.astype(np.float32)
     exact = sums(case, z.astype(np.float64), y, w)
@@ -105,7 +105,7 @@ def test_sums_are_float64_and_inputs_are_left_alone(case: MetricCase) -> None:
 
 
 @each_metric
-def test_figures_are_plain_and_finite(case: MetricCase) -> None:
+def test_results_are_finite_python_numbers(case: MetricCase) -> None:
     results = figures(case, sums(case, *batch(case)))
     assert list(results) == ["loss", case.metric.name]
     assert type(results[case.metric.name]) in (float, list)
@@ -115,8 +115,8 @@ def test_figures_are_plain_and_finite(case: MetricCase) -> None:
 
 
 @each_metric
-def test_perfect_and_hopeless_predictions_differ(case: MetricCase) -> None:
-    """No metric is blind: what the targets themselves give is not what their opposites give."""
+def test_perfect_and_wrong_predictions_score_differently(case: MetricCase) -> None:
+    """Every metric distinguishes perfect predictions from inverted ones."""
     z, y, w = batch(case)
     if case.loss.target == "classes":
         good = np.where(np.arange(case.out_shape[0]) == y[:, None], 20.0, -20.0)
@@ -130,7 +130,7 @@ def test_perfect_and_hopeless_predictions_differ(case: MetricCase) -> None:
 
 
 @each_metric
-def test_metrics_are_small_values_and_data(case: MetricCase) -> None:
+def test_metrics_are_compact_and_serializable(case: MetricCase) -> None:
     assert pickle.loads(pickle.dumps(case.metric)) == case.metric
     assert hash(case.metric) == hash(pickle.loads(pickle.dumps(case.metric)))
     assert decode_metric(json.loads(json.dumps(encode_metric(case.metric)))) == case.metric

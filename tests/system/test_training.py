@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import argparse
 import functools
 import gc
 import json
 import os
 import re
-import runpy
 import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -29,6 +27,7 @@ from test_allreduce import alive
 
 import sparkdl
 from sparkdl import nn
+from sparkdl.__main__ import main
 from sparkdl.api import CheckpointPlan, TrainedModel, fit
 from sparkdl.backends import base
 from sparkdl.backends.spark.classic.backend import tree_sum
@@ -47,7 +46,7 @@ DIGITS = DataSpec(features=("pixels",), label="label", shape=(8, 8, 1), scale=1 
 
 
 def train(data: Any, dtype: str = "float64", workers: int = 2, **settings: Any) -> TrainedModel:
-    """By jobs of the driver, unless told otherwise."""
+    """Train a model, with tree aggregation by default."""
     training = Training(**{"epochs": 1, "batch_size": 16, "seed": 3, "dtype": dtype} | settings.pop("training", {}))
     settings = {"strategy": TreeAggregate()} | settings
     return fit(data, mlp(), SPEC, optimizer=SGD(0.1, 0.9), training=training, workers=workers, **settings)
@@ -63,7 +62,7 @@ def test_spark_equals_one_process(spark: SparkSession, workers: int, dtype: str)
     np.testing.assert_allclose(model.history["loss"], serial.history["loss"], rtol=10 * tolerance(dtype))
 
 
-def test_an_empty_shard_and_fewer_rows_than_partitions(spark: SparkSession) -> None:
+def test_training_tolerates_empty_shards(spark: SparkSession) -> None:
     table = blobs(3, classes=2)
     settings: dict[str, Any] = {"classes": (0, 1, 2)}
     model = train(spark.createDataFrame(table), workers=5, **settings)
@@ -74,7 +73,7 @@ def test_an_empty_shard_and_fewer_rows_than_partitions(spark: SparkSession) -> N
 
 
 @pytest.mark.versions
-def test_twice_the_same_bits_through_a_deep_tree(spark: SparkSession) -> None:
+def test_deep_aggregation_tree_is_deterministic(spark: SparkSession) -> None:
     df = spark.createDataFrame(blobs(40))
     first, second = (train(df, "float32", 5, strategy=TreeAggregate(depth=2)) for _ in range(2))
     assert np.array_equal(first.params, second.params)
@@ -103,7 +102,7 @@ class Interrupted(Callback):
 
 
 @pytest.mark.parametrize("after", [2, 4, 7])
-def test_a_resumed_run_repeats_the_bits_of_the_undisturbed_one(spark: SparkSession, tmp_path: Path, after: int) -> None:
+def test_resumed_run_is_bitwise_identical(spark: SparkSession, tmp_path: Path, after: int) -> None:
     df = spark.createDataFrame(blobs(50))  # 4 updates an epoch: within the first, at its end, within the second
     plan = CheckpointPlan(str(tmp_path / "checkpoints"))
     spec: dict[str, Any] = {"optimizer": Adam(0.01), "schedule": Cosine(), "workers": 2}
@@ -137,7 +136,7 @@ def test_digits_pass_97_percent_and_survive_saving(
     assert sums.filter("abs(s - 1) > 1e-6").count() == 0
 
 
-def test_nothing_is_left_behind(spark: SparkSession) -> None:
+def test_fit_cleans_up_its_spark_resources(spark: SparkSession) -> None:
     context = spark.sparkContext
     df = spark.createDataFrame(blobs(40))
     folder = Path(context._temp_dir)  # where PySpark keeps the files of broadcasts
@@ -152,7 +151,7 @@ def test_nothing_is_left_behind(spark: SparkSession) -> None:
 
 @dataclass(frozen=True)
 class Freezes(nn.Layer):
-    """The identity; the first time that it meets `sign` in its data, its process stops for good."""
+    """Identity layer that suspends its process the first time that it sees `sign` in the data."""
 
     mark: str
     sign: float
@@ -171,10 +170,10 @@ class Freezes(nn.Layer):
 
 
 @pytest.mark.long
-def test_a_frozen_worker_is_given_up_and_its_part_done_by_another(
+def test_hung_worker_is_replaced(
     spark: SparkSession, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As a process under SIGSTOP, for which Spark would wait for ever."""
+    """Spark alone would wait forever for a process stopped by SIGSTOP."""
     monkeypatch.setattr(base, "LEAST_S", 3.0)
     monkeypatch.setattr(base, "FACTOR", 1.0)
     table, mark = blobs(50), tmp_path / "mark"
@@ -213,7 +212,7 @@ class Broken(nn.Layer):
 
 
 @pytest.mark.versions
-def test_a_worker_s_exception_reaches_the_caller(spark: SparkSession) -> None:
+def test_worker_exception_reaches_the_caller(spark: SparkSession) -> None:
     df = spark.createDataFrame(blobs(40))
     with pytest.raises(TrainingError, match="the layer says no") as error:
         fit(df, nn.Sequential((Broken(), nn.Dense(3))), SPEC)
@@ -222,19 +221,19 @@ def test_a_worker_s_exception_reaches_the_caller(spark: SparkSession) -> None:
 
 
 @pytest.mark.long
-def test_a_task_that_is_tried_again_counts_once(spark: SparkSession, tmp_path: Path) -> None:
+def test_retried_task_is_counted_once(spark: SparkSession, tmp_path: Path) -> None:
     df = spark.createDataFrame(blobs(40))
     given: dict[str, Any] = {"training": Training(epochs=1, batch_size=16), "strategy": TreeAggregate()}
-    undisturbed = fit(df, nn.Sequential((Stumbles(""), nn.Dense(3))), SPEC, **given)
-    net = nn.Sequential((Stumbles(str(tmp_path / "stumbled")), nn.Dense(3)))
+    undisturbed = fit(df, nn.Sequential((FailsOnce(""), nn.Dense(3))), SPEC, **given)
+    net = nn.Sequential((FailsOnce(str(tmp_path / "stumbled")), nn.Dense(3)))
     model = fit(df, net, SPEC, **given)
     assert (tmp_path / "stumbled").exists()
     assert np.array_equal(model.params, undisturbed.params)
 
 
 @dataclass(frozen=True)
-class Stumbles(nn.Layer):
-    """The identity; fails the first time that it runs in a task, if given a path to remember that by."""
+class FailsOnce(nn.Layer):
+    """Identity layer that fails once in a task, using a marker file to record the failure."""
 
     mark: str
 
@@ -252,7 +251,7 @@ class Stumbles(nn.Layer):
 
 
 @pytest.mark.long
-def test_many_fits_leave_workers_as_they_were(spark: SparkSession) -> None:
+def test_repeated_fits_do_not_leak_worker_memory(spark: SparkSession) -> None:
     df = spark.createDataFrame(blobs(64, width=2000)).persist()
     net = nn.Sequential((nn.Dense(200), nn.ReLU(), nn.Dense(3)))  # 1.6 MB of weights
     used = []
@@ -269,7 +268,7 @@ def _resident(_: int) -> int:
         return int(f.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-def test_workers_that_have_trained_do_not_go_through_all_that_they_loaded(spark: SparkSession) -> None:
+def test_loaded_modules_are_exempt_from_worker_gc(spark: SparkSession) -> None:
     """Spark's daemon collects garbage after every task: what numba and the like brought along must be exempt."""
     train(spark.createDataFrame(blobs(40)))
 
@@ -279,12 +278,12 @@ def test_workers_that_have_trained_do_not_go_through_all_that_they_loaded(spark:
 
         return bool(gradient._open), len(gc.get_objects())
 
-    found = spark.sparkContext.range(8, numSlices=8).map(watched).collect()
-    assert any(trained for trained, _ in found)
-    assert max(count for trained, count in found if trained) < 20_000
+    result = spark.sparkContext.range(8, numSlices=8).map(watched).collect()
+    assert any(trained for trained, _ in result)
+    assert max(count for trained, count in result if trained) < 20_000
 
 
-def test_two_fits_at_once(spark: SparkSession) -> None:
+def test_concurrent_fits_do_not_interfere(spark: SparkSession) -> None:
     df = spark.createDataFrame(blobs(40))
     alone = train(df)
     with ThreadPoolExecutor(2) as pool:
@@ -303,7 +302,7 @@ def _threads(_: int) -> str:
 
 @pytest.mark.long
 @pytest.mark.versions
-def test_a_lost_shard_is_made_anew_while_training(spark: SparkSession) -> None:
+def test_lost_shard_is_rebuilt_during_training(spark: SparkSession) -> None:
     df = spark.createDataFrame(blobs(50))
     undisturbed = train(df, training={"epochs": 2})
     model = train(df, training={"epochs": 2}, callbacks=[LosesShards(spark)])
@@ -343,7 +342,7 @@ def test_early_stopping_returns_the_best_weights(spark: SparkSession) -> None:
     assert min(losses) == losses[-3]
 
 
-def test_regression_and_string_labels(spark: SparkSession) -> None:
+def test_regression_and_string_labels_train_and_score(spark: SparkSession) -> None:
     root = Path(__file__).resolve().parents[2] / "data" / "wine"
     train_df, test_df = (spark.read.parquet(str(root / f"{part}.parquet")) for part in ("train", "test"))
     features = tuple(c for c in train_df.columns if c != "cultivar")
@@ -372,28 +371,28 @@ def test_regression_and_string_labels(spark: SparkSession) -> None:
     assert error == pytest.approx(figures["mse"], rel=1e-5)
 
 
-def test_the_job_explains_a_model_on_spark(
+def test_evaluate_command_explains_a_model_on_spark(
     spark: SparkSession, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     rng = np.random.default_rng(0)
-    told, noise = rng.standard_normal((2, 400))
+    informative, noise = rng.standard_normal((2, 400))
     path = str(tmp_path / "rows.parquet")
-    pq.write_table(pa.table({"noise": noise, "told": told, "label": np.where(told > 0, "yes", "no")}), path)
+    pq.write_table(
+        pa.table({"noise": noise, "signal": informative, "label": np.where(informative > 0, "yes", "no")}), path
+    )
     training = Training(epochs=5, batch_size=16)
-    net, spec = nn.Sequential((nn.Dense(2),)), DataSpec(("noise", "told"), "label")
+    net, spec = nn.Sequential((nn.Dense(2),)), DataSpec(("noise", "signal"), "label")
     fit(path, net, spec, optimizer=Adam(0.1), training=training, workers=1).save(str(tmp_path / "model"))
-    evaluate = runpy.run_path(str(Path(__file__).resolve().parents[2] / "jobs/evaluate.py"))
-    options = {"format": None, "json": str(tmp_path / "figures.json"), "importance": True, "calibration": True}
-    options |= {"allow_code": [], "option": {}}
-    assert evaluate["main"](argparse.Namespace(model=str(tmp_path / "model"), data=path, **options)) == 0
+    flags = ["--json", str(tmp_path / "figures.json"), "--importance", "--calibration"]
+    assert main(["evaluate", str(tmp_path / "model"), path, *flags]) == 0
     figures = json.loads((tmp_path / "figures.json").read_text())
-    assert list(figures["importance"]["columns"]) == ["told", "noise"]
+    assert list(figures["importance"]["columns"]) == ["signal", "noise"]
     assert figures["calibration"]["label"] == "yes"
     half = figures["calibration"]["thresholds"][9]
     assert half["threshold"] == 0.5
     assert half["precision"] > 0.9
     printed = capsys.readouterr().out
-    assert "told" in printed
+    assert "signal" in printed
     assert "threshold  precision" in printed
 
 
@@ -408,7 +407,7 @@ def test_vectors_keep_their_type_through_transform(spark: SparkSession) -> None:
     np.testing.assert_allclose(model.params, train(blobs(40)).params, atol=1e-12, rtol=0)
 
 
-def test_transform_says_what_is_wrong(spark: SparkSession) -> None:
+def test_transform_rejects_invalid_input(spark: SparkSession) -> None:
     model = train(spark.createDataFrame(blobs(40)))
     with pytest.raises(DataError, match="is not in the data"):
         model.transform(spark.range(3).toDF("feature"))
@@ -417,13 +416,13 @@ def test_transform_says_what_is_wrong(spark: SparkSession) -> None:
         model.transform(df)
 
 
-def test_what_the_jobs_refuse_before_they_write(spark: SparkSession, tmp_path: Path) -> None:
+def test_jobs_reject_invalid_input_before_writing(spark: SparkSession, tmp_path: Path) -> None:
     with pytest.raises(DataError, match=r"nowhere\.parquet"):
         job.read(spark, str(tmp_path / "nowhere.parquet"))
     (tmp_path / "rows.parquet").write_bytes(b"PAR1 and then nothing of the kind PAR1")
     with pytest.raises(DataError, match=r"rows\.parquet"):
         fit(job.read(spark, str(tmp_path / "rows.parquet")), mlp(), SPEC)
-    with pytest.raises(ModelFormatError, match="is not a model's folder"):
+    with pytest.raises(ModelFormatError, match="is not a model folder"):
         sparkdl.load(str(tmp_path))
     with pytest.raises(ConfigError, match="exists"):
         Output(str(tmp_path)).check()

@@ -1,17 +1,17 @@
-"""From data and a network to a trained model: the calls that a notebook and the jobs share.
-
-Where an argument belongs that a call does not take: settings of other frameworks' `fit` are objects here.
-"""
+"""The `fit` function, which trains a network on a DataFrame or on local data."""
 
 from __future__ import annotations
 
 import functools
 import inspect
 import logging
+import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import fields, replace
-from typing import Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+
+import numpy as np
 
 from sparkdl import nn
 from sparkdl.api.model import TrainedModel
@@ -19,51 +19,58 @@ from sparkdl.api.sources import Master, as_table, backend_of, spooled
 from sparkdl.api.training.display import FitDisplay
 from sparkdl.api.training.presets import TabularRecipe
 from sparkdl.api.training.resume import CheckpointPlan, find_start, locked_folder
-from sparkdl.api.training.settings import Build, FitSettings, loss_for, named
+from sparkdl.api.training.settings import Build, FitSettings, loss_for, named, resolve_callbacks, resolve_training
 from sparkdl.backends import Backend, Shards
 from sparkdl.compiled.blas import multiplying_alone
-from sparkdl.config import ModelConfig
+from sparkdl.config import ModelConfig, from_python
 from sparkdl.config.settings import settings_of
 from sparkdl.data import DataSpec
 from sparkdl.errors import InvalidTypeError
+from sparkdl.fields import check_choice
 from sparkdl.nn import Layer, Loss
 from sparkdl.optim import Optimizer, Schedule
-from sparkdl.strategies import Auto, Strategy, placement_for
+from sparkdl.strategies import LBFGS, Auto, Strategy, placement_for
+from sparkdl.strategies.compatibility import check_compatibility, check_fit, warn_of_dense_updates
 from sparkdl.train import INTERRUPTED, Callback, Checkpoints, Loop, Metric, OnInterrupt, Run, Task, Training, pass_on
 from sparkdl.train.callbacks.base import Callbacks
 
-__all__ = ["fit", "train_task", "with_directions"]
+if TYPE_CHECKING:
+    import pandas as pd
+    import pyarrow as pa
+    from pyspark.sql import DataFrame
+
+__all__ = ["fit", "train_task", "with_argument_hints"]
 
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
 
-def with_directions(homes: Mapping[str, str]) -> Callable[[Callable[P, R]], Callable[P, R]]:
-    """Decorator: the TypeError for an unknown argument says how to write it. homes: name -> example."""
+def with_argument_hints(hints: Mapping[str, str]) -> Callable[[Callable[P, R]], Callable[P, R]]:
+    """Make a function reject misplaced keywords with advice. `hints` maps each keyword to the correct usage."""
 
     def decorate(call: Callable[P, R]) -> Callable[P, R]:
         known = inspect.signature(call).parameters
 
         @functools.wraps(call)
-        def checked(*args: P.args, **kwargs: P.kwargs) -> R:
+        def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
             for name in kwargs:
-                if name not in known and name in homes:
-                    raise InvalidTypeError(f"{call.__name__}() has no argument {name!r}. Write {homes[name]}.")
+                if name not in known and name in hints:
+                    raise InvalidTypeError(f"{call.__name__}() has no argument {name!r}. Write {hints[name]}.")
             return call(*args, **kwargs)
 
-        return checked
+        return wrapper
 
     return decorate
 
 
 log = logging.getLogger(__name__)
 
-LEAST_SHARED = 1e9  # operations of a minibatch's forward pass: the products of less are too short for several cores
+MIN_PARALLEL_BLAS_WORK = 1e9  # forward operations per minibatch below which multithreaded BLAS is slower
 
 
-# What people look for among the arguments of `fit`, and how to write it.
-ELSEWHERE = {
+# Keywords that `fit` takes in other frameworks, and where they belong here.
+ARGUMENT_HINTS = {
     **{f.name: f"sparkdl.DataSpec({f.name}=...) as the third argument" for f in fields(DataSpec)},
     **{f.name: f"checkpoints=sparkdl.CheckpointPlan({f.name}=...)" for f in fields(CheckpointPlan)},
     **{f.name: f"training=sparkdl.Training({f.name}=...)" for f in fields(Training)},
@@ -73,94 +80,128 @@ ELSEWHERE = {
 }
 
 
-@with_directions(ELSEWHERE)
+@with_argument_hints(ARGUMENT_HINTS)
 def fit(
-    data: Any,
+    data: DataFrame | pd.DataFrame | pa.Table | str | os.PathLike[str],
     net: Layer | list[Layer] | Build | str | Mapping[str, Any] | ModelConfig | TabularRecipe,
-    spec: DataSpec,
+    spec: DataSpec | Mapping[str, Any],
     *,
-    valid: Any = None,
+    valid: DataFrame | pd.DataFrame | pa.Table | str | os.PathLike[str] | None = None,
     classes: Sequence[Any] | None = None,
     loss: Loss | str | Mapping[str, Any] | None = None,
     optimizer: Optimizer | str | Mapping[str, Any] | None = None,
     schedule: Schedule | str | Mapping[str, Any] | None = None,
-    training: Training | None = None,
+    training: Training | Mapping[str, Any] | None = None,
     strategy: Strategy | str | Mapping[str, Any] | None = None,
     metrics: Sequence[Metric | str | Mapping[str, Any]] = (),
-    callbacks: Sequence[Callback] = (),
-    checkpoints: CheckpointPlan | None = None,
-    weights: str | None = None,
+    callbacks: Sequence[Callback] | Callback = (),
+    checkpoints: CheckpointPlan | Mapping[str, Any] | str | os.PathLike[str] | None = None,
+    weights: str | os.PathLike[str] | None = None,
     freeze: Sequence[str] = (),
     workers: int = 0,
-    master: Master | Backend = "threads",
+    backend: Master | Backend = "threads",
     scale_lr: bool = False,
     on_start: Callable[[Task], None] | None = None,
     on_interrupt: OnInterrupt = "raise",
 ) -> TrainedModel:
-    """Train a network on a DataFrame, or in this process on Arrow data.
+    """Train a neural network on a Spark DataFrame, or on local data without Spark.
 
-    data: a Spark DataFrame; or, to train on threads without Spark, a pandas DataFrame, a pyarrow Table or the path of
-      Parquet or CSV files. valid: held-out rows of the same kind, where `spec` does not split them off.
-    net: a layer that ends in logits or values, a list of layers, a function (sample shape, outputs) -> layer, as those
-      of `nn.zoo`, or the name of one of these; with arguments a table, {"name": "mlp", "hidden": [64]}. "tabular", for
-      tables, brings settings of its own for all that is not given.
-    classes: the labels in the order of their indices, where the data may lack some.
-    loss, optimizer, schedule, training, strategy: softmax cross-entropy (the mean squared error where `spec.target` is
-      "values"), Adam, a constant rate, 10 epochs of minibatches of 32, and `Auto` where not given. Names and tables do,
-      too, as in a configuration: loss="mse". optimizer={"lr": 0.01} changes the rate alone.
-    metrics: beside the loss; those that go with it if none are given. Names do, too: metrics=("auc", "f1").
-    weights: a model folder to start from, whose classes and scaling of features stay: labels that are new get the next
-      indices, and the last layer grows by them. Or a safetensors file, which brings weights alone.
-    workers: shards, and as many tasks at a time; 0 takes the slots that there are. scale_lr multiplies the learning
-      rate by their number, or that of virtual workers (Goyal et al. 2017).
-    master: what workers on Arrow data are; "processes" where they train among themselves, on a core each (see
-      `backends.ProcessBackend`), or a backend.
-    on_start: hears of the task once the data are known, before the first step.
-    on_interrupt: Ctrl-C ends the update at hand, writes the checkpoint, and raises `Interrupted`, which holds the model
-      so far; SIGTERM then ends the process. "return" gives that model back in both cases.
+    Wherever an argument is an object, a name or a dict with the keys of the configuration file works too, as in
+    `loss="mse"` or `training={"epochs": 5}`.
 
-    Errors: DataError for data that cannot be trained on, ConfigError or ValueError for settings that do not go
-    together or with the data, TrainingError where training fails.
+    Args:
+        data: A Spark DataFrame. A pandas DataFrame, a pyarrow Table or a file path trains without Spark.
+        net: A layer that outputs logits or regression values, a list of layers, a function `(input_shape, outputs) ->
+            Layer`, or a network from `nn.zoo`, such as `{"name": "mlp", "hidden": [64]}`. The "tabular" preset also
+            chooses every hyperparameter that is not given.
+        spec: The feature and label columns, and their preprocessing.
+        valid: A separate validation set of the same type as `data`.
+        classes: Class labels in index order. Use this if some classes may be absent from the data.
+        loss: Defaults to softmax cross-entropy, or to mean squared error for regression.
+        optimizer: Defaults to Adam. A dict without a name, such as `{"lr": 0.01}`, overrides only those keys.
+        schedule: Learning rate schedule. Defaults to a constant rate.
+        training: Epochs, batch size and other hyperparameters. Defaults to 10 epochs with batches of 32.
+        strategy: How training is distributed. Defaults to `Auto`.
+        metrics: Metrics to report, such as `("auc", "f1")`. Defaults to accuracy, or to MSE and MAE for regression.
+        callbacks: Callbacks, which run on the driver.
+        checkpoints: A checkpoint folder or a `CheckpointPlan`. Repeating the call resumes from that folder.
+        weights: A saved model to fine-tune. Its classes and feature scaling are kept, and the output layer grows for
+            new labels. A .safetensors file supplies only the weights.
+        freeze: Name patterns of parameters that are not trained.
+        workers: Number of data shards and concurrent tasks. 0 uses the available task slots.
+        backend: Where workers run without Spark: "threads", "processes" or a `Backend`.
+        scale_lr: Whether to multiply the learning rate by the number of workers, or of virtual workers if those are set
+            (Goyal et al. 2017).
+        on_start: Called with the description of the fit after the data is read and before the first step.
+        on_interrupt: What follows the final checkpoint after Ctrl-C or SIGTERM. "raise" propagates the signal, and
+            "return" returns the partially trained model.
+
+    Returns:
+        The trained model.
+
+    Raises:
+        ConfigError: If the arguments are incompatible with each other, the data or an existing checkpoint.
+        DataError: If the data cannot be used for training.
+        TrainingError: If training fails.
+        Interrupted: After Ctrl-C. Its `result` attribute holds the partially trained model.
+
+    Example:
+        >>> import pyarrow as pa
+        >>> import sparkdl
+        >>> rows = pa.table({"x": [-2.0, -1.0, 1.0, 2.0], "y": ["low", "low", "high", "high"]})
+        >>> model = sparkdl.fit(rows, "mlp", sparkdl.DataSpec(["x"], "y"), training={"epochs": 2}, workers=1)
+        >>> model.classes, model.predict(rows).shape
+        (('high', 'low'), (4, 2))
     """
-    display = FitDisplay(callbacks, training, spec.label or "")
-    chosen = loss_for(spec, loss), optimizer, schedule, training or Training()
-    wanted = FitSettings(net, *chosen, metrics, display.callbacks, scale_lr)
+    check_choice("fit", "on_interrupt", on_interrupt, ("raise", "return"))
+    data_spec, training = from_python(DataSpec, spec, "spec"), resolve_training(training)
+    plan, freeze = _resolve_checkpoints(checkpoints), [freeze] if isinstance(freeze, str) else list(freeze)
+    if classes is not None:
+        classes = [label.item() if isinstance(label, np.generic) else label for label in classes]
+    display = FitDisplay(resolve_callbacks(callbacks), training, data_spec.label or "")
+    loss = loss_for(data_spec, loss)
+    config = FitSettings(net, loss, optimizer, schedule, training, metrics, display.callbacks, scale_lr)
     strategy = named("strategy", strategy) or Auto()
-    spec = as_table(data, spec) if wanted.recipe else spec
-    spec = wanted.spec(spec, valid is not None)
-    settings = settings_of(data=spec, strategy=strategy, **wanted.computed) | {
-        "data.classes": classes and list(classes),
-        "model.freeze": list(freeze) or None,
-        "training.scale_lr": scale_lr,
-    }
-    where = backend_of(data, workers, master)
-    strategy, workers = strategy.plan(workers, where.slots())
-    placement = placement_for(strategy, wanted.training)
-    with display, locked_folder(checkpoints, where) as lock:
+    check_compatibility(strategy, training, optimizer=config.chosen.optimizer, net=config.net)
+    data_spec = config.spec(as_table(data, data_spec) if config.recipe else data_spec, valid is not None)
+    settings = settings_of(data=data_spec, strategy=strategy, **config.computed)
+    settings |= {"data.classes": classes, "model.freeze": freeze or None, "training.scale_lr": scale_lr}
+    runtime = backend_of(data, workers, backend)
+    strategy, workers = strategy.plan(workers, runtime.slots())
+    placement = placement_for(strategy, training)
+    with display, locked_folder(plan, runtime) as lock:
         Callbacks(display.callbacks).phase("reading the data")
-        start = find_start(checkpoints, weights, settings, None if wanted.recipe else wanted.training.epochs, where)
-        known: dict[str, Any] = {"labels": start.labels(classes), "preprocess": start.preprocess(spec.dtype)}
-        given: dict[str, Any] = {"valid": valid, "workers": workers, "master": master, "placement": placement}
-        with spooled(data, start.spec(spec), **known, **given) as (backend, shards):
+        start = find_start(plan, weights, settings, None if config.recipe else training.epochs, runtime)
+        options: dict[str, Any] = {"labels": start.labels(classes), "preprocess": start.preprocess(data_spec.dtype)}
+        options |= {"valid": valid, "workers": workers, "master": backend, "placement": placement}
+        with spooled(data, start.spec(data_spec), **options) as (shard_backend, shards):
             training_workers = len(placement(len(shards.handles)).readers)
-            task, callbacks = wanted.task(shards.info, training_workers, start.net)
+            task, callbacks = config.task(shards.info, training_workers, start.net)
+            task = strategy.adapt(task) if isinstance(strategy, LBFGS) else task
             _log_plan(task, training_workers)
-            _doubt_virtual_workers(task.training, len(shards.handles))
-            task, run, saved = start.begin(task, backend, lock, freeze)
-            run.settings = settings | settings_of(training=task.training)  # a network's own sizes in place of defaults
+            _warn_of_idle_workers(task.training, len(shards.handles))
+            task, run, writer = start.begin(task, shard_backend, lock, freeze)
+            run.settings = settings | settings_of(training=task.training)  # includes values chosen by a preset
             display.collector.describe(task, run.settings)
             if on_start is not None:
                 on_start(task)
-            del start  # with the arrays that it has read
+            del start  # frees the arrays read from the checkpoint
             Callbacks(callbacks).phase("starting the workers")
-            trained = train_task(task, run, strategy, shards, backend, callbacks, saved)
+            trained = train_task(task, run, strategy, shards, shard_backend, callbacks, writer)
             model = replace(trained, record=display.collector.kept())
     if not model.updates and run.stop_reason != INTERRUPTED:
-        log.warning("nothing was trained: %s", run.stop_reason or f"all {run.epoch} epochs were done before")
+        log.warning("nothing was trained: %s", run.stop_reason or f"all {run.epoch} epochs were already complete")
     if on_interrupt == "raise":
-        further = f"; the same call goes on from the checkpoint in {checkpoints.folder}" if checkpoints else ""
-        pass_on(run.signal, f"training was interrupted after {run.step:,} updates{further}", model)
+        hint = f"; repeat the call to resume from the checkpoint in {plan.folder}" if plan else ""
+        pass_on(run.signal, f"training was interrupted after {run.step:,} updates{hint}", model)
     return model
+
+
+def _resolve_checkpoints(value: object) -> CheckpointPlan | None:
+    """Convert a folder or a dict to a `CheckpointPlan`."""
+    if isinstance(value, str | os.PathLike):
+        return CheckpointPlan(os.fspath(value))
+    return None if value is None else from_python(CheckpointPlan, value, "checkpoints")
 
 
 def train_task(
@@ -172,25 +213,29 @@ def train_task(
     callbacks: Sequence[Callback] = (),
     checkpoints: Checkpoints | None = None,
 ) -> TrainedModel:
-    """Train on data that are prepared: from where the run stands to the end of the task. Any number of fits may.
+    """Train on prepared shards, from the state `run` to the last epoch. Several fits may share the shards.
 
-    Errors: TrainingError where training fails.
+    Raises:
+        ConfigError: If the strategy does not support the model or a training option.
+        TrainingError: If training fails.
     """
-    before, loop, training = run.step, Loop(task, run, callbacks, checkpoints), task.training
-    step = training.batch_size * task.model.net.cost(task.model.in_shape).work
-    alone = step < LEAST_SHARED or training.virtual_workers is not None
-    with multiplying_alone() if alone and backend.slots().within == "process" else nullcontext():
+    check_fit(strategy, task)
+    warn_of_dense_updates(strategy, task)
+    first_step, loop, training = run.step, Loop(task, run, callbacks, checkpoints), task.training
+    batch_work = training.batch_size * task.model.net.cost(task.model.in_shape).work
+    serial_blas = batch_work < MIN_PARALLEL_BLAS_WORK or training.virtual_workers is not None
+    with multiplying_alone() if serial_blas and backend.slots().within == "process" else nullcontext():
         strategy.train(loop, shards, backend)
     model, params = nn.thaw(task.model, run.params)
-    metrics, updates = task.metrics.metrics, run.step - before
+    metrics, updates = task.metrics.metrics, run.step - first_step
     return TrainedModel(model, params, task.info, metrics, run.history, run.stop_reason, loop.profile, updates)
 
 
 def _log_plan(task: Task, workers: int) -> None:
     info, training = task.info, task.training
     log.info(
-        "%s training and %s validation rows for %d workers; global batch %d, about %.4g rows a worker; %d updates an "
-        "epoch, %d epochs; %s parameters",
+        "%s training and %s validation rows for %d workers; global batch %d, about %.4g rows per worker; %d updates "
+        "per epoch, %d epochs; %s parameters",
         f"{info.train_rows:,}",
         f"{info.valid_rows:,}",
         workers,
@@ -202,15 +247,15 @@ def _log_plan(task: Task, workers: int) -> None:
     )
 
 
-def _doubt_virtual_workers(training: Training, workers: int) -> None:
-    """Warns of numbers with which some workers, virtual or not, have nothing to do."""
+def _warn_of_idle_workers(training: Training, workers: int) -> None:
+    """Warn if the number of virtual workers leaves some real or virtual workers without rows."""
     virtual = training.virtual_workers or workers
     if virtual < workers:
         log.warning("only %d of %d workers train, since training.virtual_workers = %d", virtual, workers, virtual)
     elif training.virtual_workers is not None and virtual > training.batch_size:
         log.warning(
-            "training.virtual_workers = %d share minibatches of %d rows: some have none. 32 rows or more for each keep "
-            "training fast",
+            "training.virtual_workers = %d exceeds the batch size of %d, so some get no rows. Use at least 32 rows "
+            "per virtual worker for speed",
             virtual,
             training.batch_size,
         )

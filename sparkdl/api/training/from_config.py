@@ -1,4 +1,4 @@
-"""A fit as a configuration asks for it, on rows that its caller has found."""
+"""Calling `fit` with the arguments from a configuration."""
 
 from __future__ import annotations
 
@@ -24,9 +24,10 @@ def fit_config(
     callbacks: Sequence[Callback] = (),
     on_start: Callable[[Task], None] | None = None,
 ) -> TrainedModel:
-    """Train on these rows as the configuration says. The arguments are those of `fit`, and so are the errors.
+    """Train on `rows` with the model and hyperparameters of `config`.
 
-    callbacks: beside those of the configuration, and called after them.
+    The keyword arguments, result and errors are those of `fit`. `callbacks` run after the configured ones. An interrupt
+    returns the partially trained model.
     """
     settings = config.training
     return fit(
@@ -47,21 +48,21 @@ def fit_config(
         weights=weights,
         freeze=config.model.freeze,
         workers=settings.workers,
-        master="processes" if settings.master == "processes" else "threads",
+        backend="processes" if settings.master == "processes" else "threads",
         scale_lr=settings.scale_lr,
-        on_interrupt="return",  # a job ends in its own way
+        on_interrupt="return",  # the command reports the interrupt and sets the exit code
     )
 
 
 def checkpoint_plan(config: Config, folder: str) -> CheckpointPlan:
-    """The checkpoints that a configuration asks for, in this folder."""
-    c = config.checkpoint
+    """Build a `CheckpointPlan` for `folder` from a configuration's [checkpoint] section."""
+    section = config.checkpoint
     return CheckpointPlan(
         folder,
-        c.every_steps or None,
-        c.every_epochs or None,
-        c.keep_last,
-        c.keep_best,
-        c.mode,
-        c.resume,
+        section.every_steps or None,
+        section.every_epochs or None,
+        section.keep_last,
+        section.keep_best,
+        section.mode,
+        section.resume,
     )

@@ -1,8 +1,10 @@
-"""Where a fit starts: at the seed, at saved weights or at a checkpoint; classes and scaling come with these."""
+"""Choosing the starting point of a fit: random initialization, saved weights or a checkpoint."""
 
 from __future__ import annotations
 
 import logging
+import math
+import os
 import posixpath
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -11,8 +13,9 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl.api._filesystem import locate
 from sparkdl.api.model import described
-from sparkdl.api.training.presets import earlier_scale
+from sparkdl.api.training.presets import find_legacy_target_scale
 from sparkdl.backends import Backend
 from sparkdl.config.settings import Settings, differences, settings_of
 from sparkdl.data import DataInfo, DataSpec, LabelMap, Preparation, TableEncoder
@@ -24,23 +27,32 @@ from sparkdl.storage.lock import Lock
 from sparkdl.train import Checkpoints, Run, Task
 from sparkdl.train.callbacks.monitor import MonitorMode
 from sparkdl.train.checkpoint.reader import Checkpoint, newest_checkpoint
-from sparkdl.train.checkpoint.warm_start import Grown, SavedWeights, read_weights
+from sparkdl.train.checkpoint.warm_start import SavedWeights, VocabularyGrowth, read_weights
+from sparkdl.train.update import rate_at
 
 __all__ = ["CheckpointPlan", "Start", "find_start", "locked_folder"]
 
 log = logging.getLogger(__name__)
 
-INIT = 0  # purpose of the generator that draws the first weights
+INIT = 0  # random stream ID for weight initialization
+UNSCALED_TARGETS: dict[str, Any] = {"standardize_target": False, "target_mean": None, "target_std": None}
 SCALING = ("scale", "standardize", "mean", "std")
 
 
 @dataclass(frozen=True)
 class CheckpointPlan:
-    """Where and when checkpoints are written (see `train.Checkpoints`), and whether to go on from the newest.
+    """Where and how often to write checkpoints, and whether to resume from them.
 
-    `resume` "auto" goes on with what was interrupted, on any number of workers, and refuses a folder whose newest
-    checkpoint comes from other settings or other data; more epochs than before are no such difference. "never" starts
-    anew. The path of a folder of checkpoints goes on from its newest, with whatever settings: classes and scaling stay.
+    Args:
+        folder: Path or URL of the checkpoint folder.
+        every_steps: Number of updates between checkpoints, or None.
+        every_epochs: Number of epochs between checkpoints, or None.
+        keep_last: Number of recent checkpoints to keep.
+        keep_best: Name of a metric. The checkpoint of its best epoch is kept as well.
+        mode: Whether to minimize ("min") or maximize ("max") that metric. "auto" infers it from the name.
+        resume: "auto" resumes from the newest checkpoint in `folder`. It allows more epochs and any number of workers,
+            but rejects different data or hyperparameters. "never" trains from scratch. The path of a checkpoint folder
+            resumes from there despite any differences, and keeps its classes and feature scaling.
     """
 
     folder: str
@@ -51,18 +63,32 @@ class CheckpointPlan:
     mode: MonitorMode = "auto"
     resume: str = "auto"
 
+    def __post_init__(self) -> None:
+        for name in ("folder", "resume"):
+            value = getattr(self, name)
+            if name == "resume" and isinstance(value, bool):
+                value = "auto" if value else "never"
+            if not isinstance(value, str | os.PathLike):
+                raise ConfigError(f"CheckpointPlan({name}=...) must be a string or a path; got {value!r}.")
+            object.__setattr__(self, name, os.fspath(value))
+
     def writer(self, backend: Backend, layout: Layout, about: Mapping[str, Any], lock: Lock | None) -> Checkpoints:
-        """What writes them."""
-        when = (self.every_steps, self.every_epochs, self.keep_last, self.keep_best, self.mode)
-        return Checkpoints(backend.files(self.folder), self.folder, layout, *when, about, lock)
+        """Create the checkpoint writer for this configuration. See `train.Checkpoints` for the arguments."""
+        policy = (self.every_steps, self.every_epochs, self.keep_last, self.keep_best, self.mode)
+        return Checkpoints(backend.files(self.folder), self.folder, layout, *policy, about, lock)
 
 
 @dataclass(frozen=True)
 class Start:
-    """What a fit goes on from, if anything.
+    """The checkpoint or saved weights that a fit starts from, if any.
 
-    settings: those of this fit, as `settings_of` has them. same: whether the checkpoint must come from the same
-    settings and data. known: what the weights were trained on; its classes and its scaling stay.
+    Attributes:
+        settings: Flattened hyperparameters of the new fit.
+        plan: Checkpoint configuration.
+        weights: Weights to fine-tune.
+        checkpoint: Checkpoint to resume. It takes precedence over `weights`.
+        same: Whether the checkpoint must have the same hyperparameters and data.
+        known: Description of the original training data, whose classes and scaling are kept.
     """
 
     settings: Settings
@@ -74,18 +100,20 @@ class Start:
 
     @property
     def net(self) -> Settings | None:
-        """The settings of the network that the weights are of, as far as they are known."""
+        """Flattened settings of the stored network, or None if they are unavailable."""
         if self.checkpoint is not None:
             return self.checkpoint.about("net")  # type: ignore[no-any-return]
         if self.weights is None or self.weights.net is None:
             return None
         try:
             return settings_of(model=decode_layer(self.weights.net))
-        except ValueError:  # it has layers of the user's own
+        except ValueError:  # the network has custom layers that are not defined here
             return None
 
     def spec(self, spec: DataSpec) -> DataSpec:
-        """The spec with the scaling of the weights. Errors: ConfigError where it asks for another."""
+        """Apply the stored feature and target scaling to `spec`. Raise ConfigError if it requests other scaling."""
+        if self.checkpoint is not None and self.checkpoint.is_legacy:  # its network predicts unscaled targets
+            return replace(spec, **UNSCALED_TARGETS)
         if self.known is None:
             return spec
         defaults = {f.name: f.default for f in fields(DataSpec)}
@@ -94,31 +122,31 @@ class Start:
             if new not in (old, defaults[name]):
                 raise ConfigError(
                     f"data.{name} is {new}, but the weights to start from were trained with {old}. "
-                    f"Scaling comes with a model's folder: leave data.{name} out. To scale anew, start from the "
-                    "folder's weights.safetensors, which brings weights alone."
+                    f"Omit data.{name} to keep the model's scaling. To change the scaling, start from the model's "
+                    "weights.safetensors file instead of its folder."
                 )
-        kept = replace(spec, **{name: getattr(self.known.spec, name) for name in SCALING}, **self._targets())
+        kept = replace(spec, **{name: getattr(self.known.spec, name) for name in SCALING}, **self._get_target_scaling())
         known = self.known.preprocess
         return replace(kept, columns=known.continued(spec), numbers=None) if isinstance(known, TableEncoder) else kept
 
-    def _targets(self) -> dict[str, Any]:
-        """What the weights take the values to predict as, in terms of a DataSpec."""
+    def _get_target_scaling(self) -> dict[str, Any]:
+        """Return the `DataSpec` fields that reproduce the stored model's target scaling."""
         assert self.known is not None
         if self.known.labels is not None:
             return {}
-        scale = self.known.target_scale or earlier_scale(self.net or {})
+        scale = self.known.target_scale or find_legacy_target_scale(self.net or {})
         if scale is None:
-            return {"standardize_target": False}
-        return {"target_mean": scale[0], "target_std": scale[1]}
+            return UNSCALED_TARGETS
+        return {"standardize_target": True, "target_mean": scale[0], "target_std": scale[1]}
 
     def labels(self, classes: Sequence[Any] | None) -> LabelMap | None:
-        """The classes of the weights, then new ones; else the given ones, or None to learn them."""
+        """Return the stored classes followed by any new ones in `classes`, or None to infer all from the data."""
         old = () if self.known is None or self.known.labels is None else self.known.labels.classes
         new = [label for label in classes or () if label not in old]
         return LabelMap((*old, *new), grows=classes is None) if old or new else None
 
     def preprocess(self, dtype: str) -> Preparation | None:
-        """The scaling and the vocabularies of the weights, or None. A checkpoint's net has no room for new values."""
+        """Return the stored scaling and vocabularies, if any. Vocabularies may grow only when fine-tuning."""
         if self.known is None:
             return None
         known = self.known.preprocess
@@ -129,18 +157,22 @@ class Start:
     def begin(
         self, task: Task, backend: Backend, lock: Lock | None, frozen: Sequence[str] = ()
     ) -> tuple[Task, Run, Checkpoints | None]:
-        """The task with parameters frozen as patterns say, the state that it starts in, the writer of its checkpoints.
+        """Initialize or restore the training state, and freeze the parameters that match the patterns `frozen`.
 
-        Errors: ConfigError where the checkpoint is another run's or a pattern matches nothing, ModelFormatError where
-        weights do not fit the net.
+        Returns:
+            The updated description of the fit, the initial state, and the checkpoint writer, if any.
+
+        Raises:
+            ConfigError: If the checkpoint belongs to a different run, or a pattern matches no parameter.
+            ModelFormatError: If the stored weights do not fit the network.
         """
         net, info, dtype = settings_of(model=task.model.net), task.info, np.dtype(task.training.dtype)
         if self.checkpoint is not None:
-            self.judge([*differences(self.checkpoint.about("net"), net), *_other_rows(self.known, info)])
+            self.check_differences([*differences(self.checkpoint.about("net"), net), *_compare_data(self.known, info)])
         params = task.model.init(np.random.default_rng((task.training.seed, INIT)), dtype)
-        if self.weights is not None and (frozen or self.checkpoint is None):  # a checkpoint has what is not frozen
+        if self.weights is not None and (frozen or self.checkpoint is None):  # checkpoints omit frozen parameters
             known = described(self.weights.data, self.weights.path) if self.weights.data else None
-            self.weights.fill(task.model.layout, params, _grown(known, info))
+            self.weights.fill(task.model.layout, params, _measure_growth(known, info))
         if frozen:
             try:
                 model, params = freeze(task.model, params, frozen)
@@ -152,64 +184,106 @@ class Start:
         if self.plan is None:
             return task, run, None
         about = {"settings": self.settings, "net": net, "data": info.to_json(), "resume": self.plan.resume}
-        saved = self.plan.writer(backend, layout, about, lock)
+        writer = self.plan.writer(backend, layout, about | {"total_steps": task.total_steps}, lock)
         if self.checkpoint is not None:
-            saved.restore(run, self.checkpoint, self.same)
-            if run.epoch_metrics.shape != task.metrics.zeros().shape:
-                run.epoch_metrics = task.metrics.zeros()  # others are asked for since, in the midst of an epoch
-        saved.begin(run)
-        return task, run, saved
+            writer.restore(run, self.checkpoint, self.same)
+            _warn_of_schedule_change(self.checkpoint, task, run)
+            # Mid-epoch sums are unusable if the metrics have changed, or if version 0.1.0 did not center R2.
+            uncentered = task.metrics.r2_offset is not None and self.checkpoint.about("total_steps") is None
+            if uncentered or run.epoch_metrics.shape != task.metrics.zeros().shape:
+                run.epoch_metrics = task.metrics.zeros()
+        writer.begin(run)
+        return task, run, writer
 
-    def judge(self, found: Sequence[str]) -> None:
-        """Refuse the checkpoint of a run that differs so; where going on from it is on purpose, tell.
-
-        Errors: ConfigError.
-        """
-        if not found or self.checkpoint is None or self.plan is None:
+    def check_differences(self, changes: Sequence[str]) -> None:
+        """Raise ConfigError if the checkpoint differs from this fit, or only warn if it was chosen explicitly."""
+        if not changes or self.checkpoint is None or self.plan is None:
             return
         if not self.same:
-            log.warning("going on from %s, though %s", self.checkpoint.path, "; ".join(found))
+            log.warning("resuming from %s, although %s", self.checkpoint.path, "; ".join(changes))
             return
         raise ConfigError(
-            f"{self.checkpoint.path} is of another run: {'; '.join(found)}. Choose another checkpoint.folder, or set "
-            f'checkpoint.resume = "never" to start anew. To go on from those weights on purpose, set it to '
-            f'"{self.plan.folder}".'
+            f"{self.checkpoint.path} belongs to another run: {'; '.join(changes)}. Choose another checkpoint folder, "
+            f'or set the checkpoint option resume="never" to train from scratch, or resume="{self.plan.folder}" to '
+            "resume despite the differences."
         )
 
 
 def find_start(
-    plan: CheckpointPlan | None, weights: str | None, settings: Settings, epochs: int | None, backend: Backend
+    plan: CheckpointPlan | None,
+    weights: str | os.PathLike[str] | None,
+    settings: Settings,
+    epochs: int | None,
+    backend: Backend,
 ) -> Start:
-    """What a fit of these settings goes on from: a checkpoint, else weights, else nothing.
+    """Find and read the checkpoint or saved weights that a fit starts from.
 
-    epochs: None where they follow from the data.
+    Args:
+        plan: Checkpoint configuration.
+        weights: Model folder or safetensors file to fine-tune.
+        settings: Flattened hyperparameters, to compare with the checkpoint's.
+        epochs: Planned number of epochs, or None if a preset derives it from the data.
+        backend: Backend that provides the file systems.
 
-    Errors: ConfigError where the folder's checkpoint is another run's, ModelFormatError where weights cannot be read.
+    Raises:
+        ConfigError: If the checkpoint belongs to a different run.
+        ModelFormatError: If the weights cannot be read.
     """
-    if not isinstance(weights, str | None):
-        raise ConfigError(f"weights is the folder of a saved model; got a {type(weights).__name__}. Save it first.")
+    if not isinstance(weights, str | os.PathLike | None):
+        raise ConfigError(f"weights must be the path of a saved model; got a {type(weights).__name__}. Save it first.")
+    weights = None if weights is None else locate(os.fspath(weights))
     saved = None if weights is None else read_weights(backend.files(weights), weights)
     if saved is not None and saved.data is None:
-        log.info("%s holds weights alone: classes and scaling are those of the new data", saved.path)
+        log.info("%s contains only weights; classes and scaling are taken from the new data", saved.path)
     settings = {**settings, "model.weights": None if saved is None else f"weights {saved.crc32:08x}"}
     checkpoint, same = None, True
     if plan is not None and plan.resume != "never":
         checkpoint = newest_checkpoint(backend.files(plan.folder), plan.folder)
         if plan.resume != "auto":
-            same = checkpoint is not None and _is_of(checkpoint, plan.resume, settings)
-            checkpoint = checkpoint if same else _given(plan.resume, epochs, backend)
+            same = checkpoint is not None and _is_same_run(checkpoint, plan.resume, settings)
+            checkpoint = checkpoint if same else _read_resume_folder(plan.resume, epochs, backend)
     source = checkpoint or saved
     data = None if source is None else source.data
     known = None if source is None or not data else described(data, source.path)
     start = Start(settings, plan, saved, checkpoint, same, known)
     if checkpoint is not None:
-        start.judge([*differences(checkpoint.about("settings"), settings), *_too_far(checkpoint, epochs)])
+        start.check_differences(
+            [*differences(checkpoint.about("settings"), settings), *_compare_epochs(checkpoint, epochs)]
+        )
+        if checkpoint.is_legacy:
+            log.warning(
+                "%s was written by an early release that recorded neither data nor hyperparameters; assuming that "
+                "both are unchanged, and resuming without target standardization",
+                checkpoint.path,
+            )
     return start
+
+
+def _warn_of_schedule_change(checkpoint: Checkpoint, task: Task, run: Run) -> None:
+    """Warn if a different run length moves the learning rate, as it does with cosine or one-cycle schedules."""
+    if (old_total := checkpoint.about("total_steps")) is not None:
+        step = run.step
+        old_rate = task.optimizer.lr * task.schedule.factor(step, task.steps_per_epoch, old_total, run.schedule_state)
+    elif len(run.history) and task.schedule.watches is None:  # version 0.1.0 recorded only each epoch's rate
+        record = run.history[-1]
+        step, old_rate = record["step"] - (0 if checkpoint.is_legacy else 1), record["lr"]
+    else:
+        return
+    new_rate = rate_at(task, step, run.schedule_state)
+    if not math.isclose(old_rate, new_rate):
+        log.warning(
+            "resuming with epochs=%d changes the learning rate schedule: the rate at step %d is now %.3g instead of "
+            "%.3g, so the result will differ from an uninterrupted run of that length",
+            task.training.epochs,
+            step,
+            new_rate,
+            old_rate,
+        )
 
 
 @contextmanager
 def locked_folder(plan: CheckpointPlan | None, backend: Backend) -> Iterator[Lock | None]:
-    """While open, no other job writes to the folder of checkpoints. Errors: ConfigError where one does."""
+    """Lock the checkpoint folder for a `with` block. Raise ConfigError if another job holds the lock."""
     if plan is None:
         yield None
         return
@@ -218,44 +292,48 @@ def locked_folder(plan: CheckpointPlan | None, backend: Backend) -> Iterator[Loc
         yield lock
 
 
-def _given(folder: str, epochs: int | None, backend: Backend) -> Checkpoint:
-    """The checkpoint that a user wants to go on from."""
-    found = newest_checkpoint(backend.files(folder), folder)
-    if found is None:
+def _read_resume_folder(folder: str, epochs: int | None, backend: Backend) -> Checkpoint:
+    """Read the newest checkpoint of an explicit resume folder, and check that it has epochs left to train."""
+    checkpoint = newest_checkpoint(backend.files(folder), folder)
+    if checkpoint is None:
         raise ConfigError(f"checkpoint.resume: there is no checkpoint in {folder}.")
-    if epochs is not None and found.state["run"]["epoch"] >= epochs:
+    if epochs is not None and checkpoint.state["run"]["epoch"] >= epochs:
         raise ConfigError(
-            f"checkpoint.resume: {found.path} has {found.state['run']['epoch']} epochs behind it, and training.epochs, "
-            f"which counts them, is {epochs}. Raise it."
+            f"Cannot resume from {checkpoint.path}: it has completed {checkpoint.state['run']['epoch']} epochs, and "
+            f"training.epochs is {epochs}. Increase epochs, which includes the completed ones."
         )
-    return found
+    return checkpoint
 
 
-def _is_of(found: Checkpoint, resume: str, settings: Settings) -> bool:
-    """Whether it is of a run that went on from `resume` as this one would."""
-    return found.about("resume") == resume and not differences(found.about("settings"), settings)
+def _is_same_run(checkpoint: Checkpoint, resume: str, settings: Settings) -> bool:
+    """Return whether the checkpoint's run had the same resume folder and hyperparameters as this fit."""
+    return checkpoint.about("resume") == resume and not differences(checkpoint.about("settings"), settings)
 
 
-def _too_far(found: Checkpoint, epochs: int | None) -> list[str]:
-    run = found.state["run"]
+def _compare_epochs(checkpoint: Checkpoint, epochs: int | None) -> list[str]:
+    run = checkpoint.state["run"]
     done = run["epoch"] + (run["step_in_epoch"] > 0)
-    return [f"it is in epoch {done}, training.epochs is {epochs}"] if epochs is not None and done > epochs else []
+    return (
+        [f"the checkpoint is in epoch {done}, but training.epochs is {epochs}"]
+        if epochs is not None and done > epochs
+        else []
+    )
 
 
-def _other_rows(old: DataInfo | None, new: DataInfo) -> list[str]:
-    """How the data differ from what they were."""
+def _compare_data(old: DataInfo | None, new: DataInfo) -> list[str]:
+    """Describe how the data differs from the checkpoint's data. Return an empty list if it is unchanged."""
     if old is None or old.checksum in ("", new.checksum):
         return []
-    rows = [f"{info.train_rows:,} rows to train on and {info.valid_rows:,} to validate" for info in (old, new)]
-    return [f"the data were {rows[0]}, are {rows[1] if rows[0] != rows[1] else 'as many others'}"]
+    rows = [f"{info.train_rows:,} training and {info.valid_rows:,} validation rows" for info in (old, new)]
+    return [f"the data changed from {rows[0]} to {rows[1] if rows[0] != rows[1] else 'as many different rows'}"]
 
 
-def _grown(old: DataInfo | None, new: DataInfo) -> Grown:
-    """The classes and the categories' values that the weights do not know."""
+def _measure_growth(old: DataInfo | None, new: DataInfo) -> VocabularyGrowth:
+    """Find the class and vocabulary sizes that have increased since the weights were trained."""
     classes, values = (0, 0), frozenset[tuple[int, int]]()
     if old is not None and old.labels is not None and new.labels is not None:
         classes = len(old.labels.classes), len(new.labels.classes)
     if old is not None and isinstance(old.shape, Inputs) and isinstance(new.shape, Inputs):
         pairs = zip(old.shape.parts, new.shape.parts, strict=True)
         values = frozenset((a.size, b.size) for a, b in pairs if b.size > a.size)
-    return Grown(classes, values)
+    return VocabularyGrowth(classes, values)

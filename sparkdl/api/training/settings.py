@@ -1,43 +1,45 @@
-"""What a fit is told besides its data, and the task that follows from both."""
+"""Resolving the arguments of `fit` into objects, and building the model once the data is known."""
 
 from __future__ import annotations
 
+import inspect
 import math
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
+from sparkdl._text import suggest
 from sparkdl._typing import Shape
 from sparkdl.api.training.presets import RECIPES, Choices, TabularRecipe, recipe_for
-from sparkdl.config import SCHEMA, ModelConfig, Where, changed
+from sparkdl.config import SCHEMA, ModelConfig, Where, changed, from_python
 from sparkdl.config.changes import SECTIONS
-from sparkdl.config.places import closest
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.inputs import Inputs
 from sparkdl.nn import MSE, Graph, Layer, Loss, Model, Sequential, TableEmbedding, gives_any_value, standardized
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import AdamW, Cosine, Optimizer, Schedule, WarmUp
 from sparkdl.train import Callback, Metric, MetricSet, Task, Training, default_metrics
 
-__all__ = ["UNNAMED", "Build", "FitSettings", "loss_for", "named"]
+__all__ = ["UNNAMED", "Build", "FitSettings", "loss_for", "named", "resolve_callbacks", "resolve_training"]
 
 Table = Mapping[str, Any]
-# What a table without a name may change, and an example with all the keys that there are then.
+# Sections that accept a dict of overrides without a name, each with an object that has every allowed key.
 UNNAMED = {"optimizer": AdamW(), "schedule": WarmUp(epochs=1.0, then=Cosine())}
-Build = Callable[[Shape, int], Layer]  # (shape of a sample, number of classes or of target entries) -> net
+Build = Callable[[Shape, int], Layer]  # (input shape, number of classes or targets) -> network
 
 
 @dataclass(frozen=True)
 class FitSettings:
-    """The arguments of `fit` that say what is computed. They go with any data of the kind, prepared before or not.
+    """The model and hyperparameter arguments of `fit`, independent of any data set.
 
-    What is None is left to the network, where it brings settings of its own, and else to the usual choice. So are those
-    keys of an optimizer or a schedule that a table without a name does not give: {"lr": 0.01} changes the rate alone.
+    Names and dicts are converted to objects. None selects the preset's value, if the network has a preset, or else the
+    default. An optimizer or schedule dict without a name, such as {"lr": 0.01}, overrides only those keys.
 
-    Errors: ConfigError for a network's name that is none, and for wrong names and tables.
+    Raises:
+        ConfigError: If a name, key or value is invalid.
     """
 
     net: Layer | list[Layer] | Build | str | Table | ModelConfig | TabularRecipe
@@ -52,45 +54,52 @@ class FitSettings:
     def __post_init__(self) -> None:
         if isinstance(self.net, str):
             if self.net not in ZOO:
-                near = closest(self.net, ZOO)
-                hint = f"Did you mean {near!r}? " if near else ""
-                raise ConfigError(f"There is no network {self.net!r}. {hint}There are {', '.join(ZOO)}.")
+                raise ConfigError(f"There is no network {self.net!r}. {suggest(self.net, ZOO, noun='networks')}")
             object.__setattr__(self, "net", RECIPES[self.net]() if self.net in RECIPES else ZOO[self.net])
         if isinstance(self.net, Mapping):
             object.__setattr__(self, "net", named("model", self.net))
         if isinstance(self.net, ModelConfig):
             object.__setattr__(self, "net", recipe_for(self.net) or self.net.net)
-        if isinstance(self.net, list):
+        if isinstance(self.net, list | tuple):
             object.__setattr__(self, "net", Sequential(self.net))
+        if not (callable(self.net) or isinstance(self.net, Layer | TabularRecipe)):
+            raise InvalidTypeError(f'net must be a layer, a function or a name such as "mlp"; got {self.net!r}.')
+        object.__setattr__(self, "training", resolve_training(self.training))
+        object.__setattr__(self, "callbacks", resolve_callbacks(self.callbacks))
         for section in ("loss", "optimizer", "schedule"):
             object.__setattr__(self, section, named(section, getattr(self, section)))
-        metrics = (self.metrics,) if isinstance(self.metrics, str | Mapping | Metric) else self.metrics
+        metrics = (self.metrics,) if isinstance(self.metrics, str | Mapping | Metric) else self.metrics or ()
         object.__setattr__(self, "metrics", tuple(named("metrics", metric) for metric in metrics))
 
     @property
     def recipe(self) -> TabularRecipe | None:
-        """The settings that the network brings, if any."""
+        """The network's hyperparameter preset, or None if it has none."""
         return self.net if isinstance(self.net, TabularRecipe) else None
 
     @property
     def chosen(self) -> Choices:
-        """What is known before the data are: all of it, or what the user has said where the network has a recipe."""
+        """The components known before reading the data. With a preset, those not given by the user are None."""
         loss, optimizer, schedule = (
             cast(Any, None if isinstance(v, Mapping) else v) for v in (self.loss, self.optimizer, self.schedule)
         )
         chosen = Choices(loss, optimizer, schedule, self.training, self.callbacks)
-        return chosen if self.recipe else self._completed(chosen)
+        return chosen if self.recipe else self._apply_defaults(chosen)
 
     @property
     def computed(self) -> dict[str, Any]:
-        """What tells this fit from others, by the sections of a configuration."""
-        found = self.chosen._asdict() | (self._changes if self.recipe else {})
-        return {section: value for section, value in found.items() if section != "callbacks"}
+        """The components that affect the trained weights, by configuration section."""
+        sections = self.chosen._asdict() | (self._overrides if self.recipe else {})
+        return {section: value for section, value in sections.items() if section != "callbacks"}
 
     def spec(self, spec: DataSpec, held_out: bool) -> DataSpec:
-        """How the data must be prepared. held_out: whether validation rows come from a table of their own.
+        """Adapt a data specification to the loss, dtype and preset.
 
-        Errors: ConfigError where no column has the targets.
+        Args:
+            spec: The user's specification.
+            held_out: Whether there is a separate validation set.
+
+        Raises:
+            ConfigError: If no label column is named.
         """
         loss = self.chosen.loss
         target, unlabelled = loss.target if loss else "classes", getattr(loss, "ignore_index", None)
@@ -101,15 +110,19 @@ class FitSettings:
         return spec
 
     def task(self, info: DataInfo, workers: int, known: Settings | None = None) -> tuple[Task, Sequence[Callback]]:
-        """Everything that the workers must know of a fit on these data, and the callbacks that watch it.
+        """Build the model for the data, and return the description of the fit with its callbacks.
 
-        known: the settings of the network whose weights training starts from, if any.
+        Args:
+            info: Description of the prepared data.
+            workers: Number of training workers, for `scale_lr`.
+            known: Flattened settings of the network being resumed or fine-tuned, if any.
 
-        Errors: ConfigError where network, loss, metrics and data do not go together.
+        Raises:
+            ConfigError: If the network, loss or metrics do not fit the data.
         """
         chosen, net, metrics = self.chosen, self.net, cast(Sequence[Metric], self.metrics)
         if self.recipe is not None:
-            chosen, net = self._completed(self.recipe.complete(info, chosen)), self.recipe.net(info, known)
+            chosen, net = self._apply_defaults(self.recipe.complete(info, chosen)), self.recipe.net(info, known)
             metrics = self.recipe.metrics(metrics, chosen.loss)
         loss, optimizer, schedule, training, callbacks = chosen
         assert loss is not None
@@ -118,50 +131,76 @@ class FitSettings:
         workers = training.virtual_workers or workers
         if self.scale_lr and workers > 1:
             optimizer = changed("optimizer", optimizer, {"lr": optimizer.lr * workers})
-        model, measured, info = _model(net, loss, metrics, info)
-        return Task(uuid.uuid4().hex, model, optimizer, training, info, measured, schedule), callbacks
+        model, metric_set, info = _build_model(net, loss, metrics, info)
+        return Task(uuid.uuid4().hex, model, optimizer, training, info, metric_set, schedule), callbacks
 
     @property
-    def _changes(self) -> dict[str, Table]:
-        """The keys of an optimizer or a schedule that has no name."""
-        found = {"optimizer": self.optimizer, "schedule": self.schedule}
-        return {section: value for section, value in found.items() if isinstance(value, Mapping)}
+    def _overrides(self) -> dict[str, Table]:
+        """The optimizer and schedule arguments that are dicts of overrides."""
+        sections = {"optimizer": self.optimizer, "schedule": self.schedule}
+        return {section: value for section, value in sections.items() if isinstance(value, Mapping)}
 
-    def _completed(self, chosen: Choices) -> Choices:
-        """With the usual for what is left, and the changes of either."""
+    def _apply_defaults(self, chosen: Choices) -> Choices:
+        """Fill in defaults for unset components, then apply the optimizer and schedule overrides."""
         filled = chosen.filled()
-        new = {section: changed(section, getattr(filled, section), keys) for section, keys in self._changes.items()}
+        new = {section: changed(section, getattr(filled, section), keys) for section, keys in self._overrides.items()}
         return filled._replace(**new)
 
 
 def named(section: str, value: Any, source: str = "fit") -> Any:
-    """The object that a name, or a table as in a configuration, stands for; any other value as it is.
+    """Convert a name or dict to the object of a configuration section. Objects are returned unchanged.
 
-    A table of an optimizer or a schedule without a name stays one, for it changes what comes with the network. source:
-    names the place in errors. Errors: ConfigError.
+    An optimizer or schedule dict without a name is validated and returned as is, to be applied to the default later.
+
+    Args:
+        section: Section name, such as "optimizer".
+        value: The user's argument.
+        source: Name of the caller, for error messages.
+
+    Raises:
+        ConfigError: If the value is invalid.
     """
+    if isinstance(value, type) and issubclass(value, SECTIONS[section]):
+        raise InvalidTypeError(f"{section} must be an instance, not a class. Write {value.__name__}(...).")
     if not isinstance(value, str | Mapping):
         return value
     if section in UNNAMED and isinstance(value, Mapping) and "name" not in value:
-        changed(section, UNNAMED[section], value, source)  # for its errors, before the data are read
+        changed(section, UNNAMED[section], value, source)  # validates the keys before the data is read
         return value
     return SCHEMA.convert(SECTIONS[section], value, Where(source, section))
 
 
+def resolve_training(value: Training | Mapping[str, Any] | None) -> Training:
+    """Convert a dict or None to a `Training` object."""
+    return Training() if value is None else from_python(Training, value, "training")
+
+
+def resolve_callbacks(value: Sequence[Callback] | Callback | None) -> tuple[Callback, ...]:
+    """Convert one callback, several or None to a tuple, rejecting names, classes and plain functions."""
+    callbacks = (
+        tuple(value) if isinstance(value, Iterable) and not isinstance(value, str) else (value,) if value else ()
+    )
+    for callback in callbacks:
+        if inspect.isclass(callback) or not hasattr(callback, "epoch_end"):
+            raise InvalidTypeError(f"callbacks must be Callback instances, such as EarlyStopping(); got {callback!r}.")
+    return cast(tuple[Callback, ...], callbacks)
+
+
 def loss_for(spec: DataSpec, loss: Any) -> Loss | None:
-    """The loss that is given, by name or as an object; without one, that of targets which are values."""
+    """Resolve the loss argument. If it is None, return MSE for regression and None for classification."""
     return named("loss", loss) or (MSE() if spec.target == "values" else None)
 
 
-def _model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo) -> tuple[Model, MetricSet, DataInfo]:
-    """The network for these data and the metrics for it; the data say whether its outputs are standardised values.
+def _build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo) -> tuple[Model, MetricSet, DataInfo]:
+    """Build the model and metrics. The returned `DataInfo` has a target scale only if the model uses it.
 
-    Errors: ConfigError where they do not fit together.
+    Raises:
+        ConfigError: If the network, loss or metrics do not fit the data.
     """
     outputs = len(info.labels.classes) if info.labels is not None else math.prod(info.target_shape)
     try:
         loss = loss if info.labels is None else loss.for_classes(info.labels.classes, info.class_counts)
-        built = _with_parts(net, info.shape, outputs)
+        built = _build_network(net, info.shape, outputs)
         if info.target_scale is not None and loss.of_errors and gives_any_value(built):
             loss = standardized(loss, *info.target_scale)
         else:
@@ -175,8 +214,8 @@ def _model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo) -> t
         raise ConfigError(f"The model does not fit the data, whose samples have shape {info.shape}: {e}{labels}") from e
 
 
-def _with_parts(net: Layer | Build, shape: Shape, outputs: int) -> Layer:
-    """The network for samples of this shape; named parts are made one vector for a net that does not read them."""
+def _build_network(net: Layer | Build, shape: Shape, outputs: int) -> Layer:
+    """Build the network, prepending a `TableEmbedding` if it cannot read tabular input fields itself."""
     built = net if isinstance(net, Layer) else net(shape, outputs)
     first = built
     while isinstance(first, Sequential) and first.layers:

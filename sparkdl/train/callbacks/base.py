@@ -1,14 +1,14 @@
-"""Callbacks: what may watch a fit, remember, and end it.
+"""The callback interface and the built-in callbacks for stopping and model selection.
 
-They run on the driver, in the order given, so that of two that put weights back at the end the last one decides.
-For each epoch: the loop appends the epoch's record to `run.history`, the callbacks' `epoch_end` see it, then a
-checkpoint that is due is written. `end` comes after the last checkpoint: a resumed fit goes on from the weights
-that training had reached, not from the best ones that `end` restored.
+Callbacks run on the driver in the given order, so if two restore weights, the last one wins. After each epoch the loop
+appends to the history, calls `epoch_end` and writes a checkpoint if one is due. `end` runs after the final checkpoint,
+so a resumed fit continues from the latest weights and not from the restored best ones.
 """
 
 from __future__ import annotations
 
 import logging
+import os
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -17,7 +17,7 @@ from typing import Any
 
 from sparkdl.errors import ConfigError
 from sparkdl.storage.files import Files, LocalFiles
-from sparkdl.train.callbacks.monitor import Best, Monitor, MonitorMode
+from sparkdl.train.callbacks.monitor import BestTracker, Monitor, MonitorMode
 from sparkdl.train.state import Run
 
 __all__ = [
@@ -36,43 +36,48 @@ Logs = Mapping[str, Any]
 
 
 class Callback:
-    """Base of all callbacks; every hook does nothing until a subclass says otherwise.
+    """Base class of training callbacks. Override the hooks that you need.
 
-    One instance serves one fit at a time. No hook but `end` may change the parameters. `logs` of a step: loss (the
-    mean), lr, grad_norm, samples_per_s; of an epoch: its history record.
+    An instance serves one fit at a time. Only `end` may modify the parameters.
+
+    Example:
+        >>> class StopWhenConverged(Callback):
+        ...     def epoch_end(self, run, logs):
+        ...         if logs["loss"] < 0.01:
+        ...             run.stop("converged")
     """
 
     def phase(self, name: str) -> None:
-        """Before `begin`, when a part of the fit starts that takes its time, such as "reading the data"."""
+        """Called before `begin` when a slow preparation phase starts, such as "reading the data"."""
 
     def begin(self, run: Run) -> None:
-        """Before the first step, also of a resumed fit. Forgets any earlier fit; `load` follows where one resumes."""
+        """Called before the first step to reset the callback. When resuming, `load` is called next."""
 
     def resumed(self, run: Run) -> None:
-        """After `begin` and `load`, where the run has steps behind it; to stop a fit that had come to its end."""
+        """Called after `begin` and `load` when resuming, so that the callback can stop an already finished fit."""
 
     def step_end(self, run: Run, logs: Logs) -> None:
-        """After each update."""
+        """Called after each update. `logs` contains loss, lr, grad_norm and samples_per_s."""
 
     def epoch_end(self, run: Run, logs: Logs) -> None:
-        """After each epoch and its validation."""
+        """Called after each epoch and its validation. `logs` is the epoch's history record."""
 
     def end(self, run: Run) -> None:
-        """After the last epoch, however the fit ended save by an error; may replace the contents of `run.params`."""
+        """Called when training ends without an error. It may overwrite `run.params` in place."""
 
     def failed(self, run: Run, error: BaseException) -> None:
-        """In place of `end`, where an error ends the fit. The error is raised after it, whatever this does."""
+        """Called instead of `end` when training fails. The error is re-raised afterwards."""
 
     def state(self) -> dict[str, Any]:
-        """What a resumed fit must know: values that JSON can hold, and arrays."""
+        """Return the JSON values and arrays to store for this callback in checkpoints."""
         return {}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Take over what `state` returned."""
+        """Restore the callback from a dict that `state` returned."""
 
 
 class Callbacks(Callback):
-    """Several callbacks as one. Their states live in `run.callback_state` under the class name (`X`, `X:2`, ...)."""
+    """Calls several callbacks in order. Their states are stored by class name (`X`, `X:2`, ...)."""
 
     def __init__(self, callbacks: Sequence[Callback] = ()) -> None:
         seen: Counter[str] = Counter()
@@ -87,7 +92,7 @@ class Callbacks(Callback):
             callback.phase(name)
 
     def begin(self, run: Run) -> None:
-        """Begin each, and give it the state that `run` brings along."""
+        """Reset each callback, then restore its state from `run.callback_state`."""
         for name, callback in self.items.items():
             callback.begin(run)
             if name in run.callback_state:
@@ -108,7 +113,7 @@ class Callbacks(Callback):
             callback.end(run)
 
     def failed(self, run: Run, error: BaseException) -> None:
-        """Tell each; what one of them raises is logged, since the fit's own error counts."""
+        """Notify each callback of the error. Their own exceptions are only logged, so that they do not hide it."""
         for callback in self.items.values():
             try:
                 callback.failed(run, error)
@@ -116,18 +121,28 @@ class Callbacks(Callback):
                 log.warning("%s: %s", type(callback).__name__, e)
 
     def collect(self, run: Run) -> None:
-        """Bring `run.callback_state` up to date; to be done before a checkpoint."""
+        """Copy each callback's state to `run.callback_state`, in preparation for a checkpoint."""
         run.callback_state = {name: state for name, c in self.items.items() if (state := c.state())}
 
 
 @dataclass
 class EarlyStopping(Callback):
-    """Stops after `patience` epochs in a row none of which improved on the best by more than `min_delta`.
+    """Stop training when a metric stops improving.
 
-    With restore_best the fit ends with the weights of the best epoch, whatever ended it; they take the memory of one
-    more parameter vector. Epochs without the monitored figure count neither way. NaN is no improvement. Patience and
-    best weights are part of a checkpoint. Example: val_loss .5, .6, .7 with patience 2 stops after epoch 3 and
-    returns the weights of epoch 1.
+    With validation losses 0.5, 0.6, 0.7 and `patience=2`, training stops after epoch 3 and returns the weights of epoch
+    1. Epochs without the metric are ignored, and NaN is never an improvement. The patience counter and the best weights
+    are stored in checkpoints.
+
+    Args:
+        monitor: Name of the metric.
+        patience: Number of consecutive epochs without improvement after which to stop.
+        min_delta: Amount that an improvement must exceed.
+        mode: Whether to minimize ("min") or maximize ("max") the metric. "auto" infers it from the name.
+        restore_best: Whether to end with the best epoch's weights, whatever stops training. This keeps one extra copy
+            of the parameters.
+
+    Raises:
+        ConfigError: If an argument is invalid.
     """
 
     monitor: str = "val_loss"
@@ -142,19 +157,19 @@ class EarlyStopping(Callback):
         if not self.min_delta >= 0:
             raise ConfigError(f"min_delta must be a number >= 0; got {self.min_delta}.")
         self._monitor = Monitor(self.monitor, self.mode)
-        self._forget()
+        self._reset()
 
-    def _forget(self) -> None:
-        self._best = Best(self._monitor.sign)
+    def _reset(self) -> None:
+        self._best = BestTracker(self._monitor.sign)
         self._waited = 0
 
     def begin(self, run: Run) -> None:
-        """Errors: ConfigError where the run announces its figures and the monitored one is none of them."""
-        self._forget()
+        """Prepare for a new fit. Raise ConfigError if the fit does not compute the monitored metric."""
+        self._reset()
         self._monitor.begin(run)
 
     def epoch_end(self, run: Run, logs: Logs) -> None:
-        """Compare, and stop the run when patience is used up."""
+        """Compare the metric with its best value, and stop training if patience has run out."""
         value = self._monitor.read(run, logs)
         if value is None:
             return
@@ -165,21 +180,21 @@ class EarlyStopping(Callback):
         self.resumed(run)
 
     def resumed(self, run: Run) -> None:
-        """Stop the run where patience is used up."""
+        """Stop training if patience has run out."""
         if self._waited >= self.patience:
             best = "none yet" if self._best.value is None else f"{self._best.value:.4g} in epoch {self._best.epoch}"
             run.stop(f"{self.monitor} has not improved for {self._waited} epochs (best: {best})")
 
     def end(self, run: Run) -> None:
-        """Put the best weights back, if asked to."""
+        """Restore the best weights if `restore_best` is set."""
         self._best.restore(run)
 
     def state(self) -> dict[str, Any]:
-        """Best value, its epoch and weights, epochs waited."""
+        """Return the best value, its epoch and weights, and the patience counter."""
         return {"monitor": self.monitor, "waited": self._waited, **self._best.state()}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Continue to wait where the checkpoint stood; for another figure, begin."""
+        """Restore the checkpointed state, unless it was recorded for a different metric."""
         if state.get("monitor", self.monitor) == self.monitor:
             self._waited = state["waited"]
             self._best.load(state)
@@ -187,44 +202,55 @@ class EarlyStopping(Callback):
 
 @dataclass
 class BestModel(Callback):
-    """Ends the fit with the weights of its best epoch by `monitor`; never stops it."""
+    """Restore the best epoch's weights at the end of training, without stopping early.
+
+    Args:
+        monitor: Name of the metric that selects the epoch.
+        mode: Whether to minimize ("min") or maximize ("max") the metric. "auto" infers it from the name.
+    """
 
     monitor: str = "val_loss"
     mode: MonitorMode = "auto"
 
     def __post_init__(self) -> None:
         self._monitor = Monitor(self.monitor, self.mode)
-        self._best = Best(self._monitor.sign)
+        self._best = BestTracker(self._monitor.sign)
 
     def begin(self, run: Run) -> None:
-        """Errors: ConfigError where the run announces its figures and the monitored one is none of them."""
-        self._best = Best(self._monitor.sign)
+        """Prepare for a new fit. Raise ConfigError if the fit does not compute the monitored metric."""
+        self._best = BestTracker(self._monitor.sign)
         self._monitor.begin(run)
 
     def epoch_end(self, run: Run, logs: Logs) -> None:
-        """Keep the weights where they are the best so far."""
+        """Copy the weights if this epoch is the best so far."""
         value = self._monitor.read(run, logs)
         if value is not None:
             self._best.offer(value, run)
 
     def end(self, run: Run) -> None:
-        """Put the best weights back."""
+        """Restore the best weights."""
         self._best.restore(run)
 
     def state(self) -> dict[str, Any]:
-        """Best value, its epoch and weights."""
+        """Return the best metric value with its epoch and weights."""
         best = self._best.state()
         return best and {"monitor": self.monitor, **best}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Continue from the best of the checkpoint, if it is the best by the same figure."""
+        """Restore the checkpointed state, unless it was recorded for a different metric."""
         if state.get("monitor", self.monitor) == self.monitor:
             self._best.load(state)
 
 
 @dataclass
 class StopAtValue(Callback):
-    """Stops as soon as an epoch's figure reaches `value`: at least it where more is better, at most it otherwise."""
+    """Stop training after the first epoch in which a metric reaches a target value.
+
+    Args:
+        monitor: Name of the metric.
+        value: Target value.
+        mode: "max" stops at or above the target, and "min" at or below it. "auto" infers it from the name.
+    """
 
     monitor: str
     value: float
@@ -234,24 +260,31 @@ class StopAtValue(Callback):
         self._monitor = Monitor(self.monitor, self.mode)
 
     def begin(self, run: Run) -> None:
-        """Errors: ConfigError where the run announces its figures and the monitored one is none of them."""
+        """Prepare for a new fit. Raise ConfigError if the fit does not compute the monitored metric."""
         self._monitor.begin(run)
 
     def epoch_end(self, run: Run, logs: Logs) -> None:
-        """Compare, and stop the run when the value is reached."""
+        """Stop training if the metric has reached the target value."""
         value = self._monitor.read(run, logs)
         if value is not None and self._monitor.sign * (value - self.value) >= 0:
             run.stop(f"{self.monitor} {value:.4g} has reached {self.value:.4g}")
 
     def resumed(self, run: Run) -> None:
-        """Stop the run where its last epoch had reached the value."""
+        """Stop training if the checkpoint's last epoch had already reached the target value."""
         if run.step_in_epoch == 0 and len(run.history) and self.monitor in run.history[-1]:
             self.epoch_end(run, run.history[-1])
 
 
 @dataclass
 class TimeBudget(Callback):
-    """Stops at the first step that ends after `seconds` of training, those before a resume counted."""
+    """Stop training at the end of the first step that exceeds a time limit.
+
+    Args:
+        seconds: Limit on the training time, including time spent before resuming from a checkpoint.
+
+    Raises:
+        ConfigError: If `seconds` is not positive.
+    """
 
     seconds: float
 
@@ -261,7 +294,7 @@ class TimeBudget(Callback):
         self._start = time.monotonic()
 
     def begin(self, run: Run) -> None:
-        """The clock starts."""
+        """Start the timer."""
         self._start = time.monotonic()
 
     def step_end(self, run: Run, logs: Logs) -> None:
@@ -269,34 +302,39 @@ class TimeBudget(Callback):
         self.resumed(run)
 
     def resumed(self, run: Run) -> None:
-        """The same, before any step."""
+        """Stop training if the time budget is already used up."""
         if time.monotonic() - self._start >= self.seconds:
             run.stop(f"the time budget of {self.seconds:g} s is used up")
 
     def state(self) -> dict[str, Any]:
-        """Seconds used."""
+        """Return the elapsed training time in seconds."""
         return {"used": time.monotonic() - self._start}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Count the seconds used before."""
+        """Add the checkpoint's elapsed time to the timer."""
         self._start -= state["used"]
 
 
 @dataclass
 class HistoryFile(Callback):
-    """Writes the history after each epoch, whole and atomically: .csv, .jsonl (a record a line), else a JSON list."""
+    """Write the training history to a file atomically after each epoch.
 
-    path: str
+    Args:
+        path: Output path. The format is CSV for .csv, JSON Lines for .jsonl, and a JSON list otherwise.
+        files: File system to write to. Defaults to the local disk.
+    """
+
+    path: str | os.PathLike[str]
     files: Files = field(default_factory=LocalFiles)
 
     def epoch_end(self, run: Run, logs: Logs) -> None:
-        """Write the file anew. Where that fails the log tells, and the next epoch tries again."""
-        history = run.history
-        if self.path.endswith(".csv"):
+        """Rewrite the history file. A failed write is logged and does not stop training."""
+        history, path = run.history, os.fspath(self.path)
+        if path.endswith(".csv"):
             text = history.to_csv()
         else:
-            text = history.to_json_lines() if self.path.endswith(".jsonl") else history.to_json() + "\n"
+            text = history.to_json_lines() if path.endswith(".jsonl") else history.to_json() + "\n"
         try:
-            self.files.write_bytes(self.path, text.encode())
+            self.files.write_bytes(path, text.encode())
         except OSError as e:
-            log.warning("the history could not be written; training goes on: %s", e)
+            log.warning("the history could not be written; training continues: %s", e)

@@ -1,4 +1,4 @@
-"""Watching one figure of the epochs: which way is better, and what was best so far."""
+"""Monitoring a metric across epochs and tracking its best value."""
 
 from __future__ import annotations
 
@@ -13,26 +13,29 @@ from sparkdl._typing import Array
 from sparkdl.errors import ConfigError
 from sparkdl.train.state import Run
 
-__all__ = ["Best", "Monitor", "MonitorMode", "direction"]
+__all__ = ["BestTracker", "Monitor", "MonitorMode", "direction"]
 
 MonitorMode = Literal["auto", "min", "max"]
 
-RISING = ("accuracy", "auc", "f1", "precision", "r2", "recall", "top_")
-FALLING = ("log_loss", "loss", "mae", "mse")
+HIGHER_IS_BETTER = ("accuracy", "auc", "f1", "precision", "r2", "recall", "top_")
+LOWER_IS_BETTER = ("log_loss", "loss", "mae", "mse")
 
 
 def direction(monitor: str, mode: MonitorMode = "auto") -> int:
-    """+1 where more is better, -1 where less is. "auto" knows losses and the metrics of this package by name.
+    """Return +1 if higher values of a metric are better and -1 if lower values are.
 
-    Errors: ConfigError for another mode, or for "auto" with a name it does not know.
+    Raises:
+        ConfigError: If `mode` is invalid, or is "auto" for a metric that is not built in.
     """
     if mode == "auto":
         name = monitor.removeprefix("val_")
-        if name.startswith(RISING):
+        if name.startswith(HIGHER_IS_BETTER):
             return 1
-        if name.startswith(FALLING):
+        if name.startswith(LOWER_IS_BETTER):
             return -1
-        raise ConfigError(f'mode="auto" cannot tell whether more of {monitor!r} is better. Give mode="min" or "max".')
+        raise ConfigError(
+            f'mode="auto" cannot infer whether to minimize or maximize {monitor!r}. Set mode="min" or "max".'
+        )
     if mode not in ("min", "max"):
         raise ConfigError(f'mode must be "auto", "min" or "max"; got {mode!r}.')
     return 1 if mode == "max" else -1
@@ -40,7 +43,7 @@ def direction(monitor: str, mode: MonitorMode = "auto") -> int:
 
 @dataclass
 class Monitor:
-    """Reads one figure of the epochs."""
+    """Reads one metric from epoch records. `sign` is +1 if higher values are better, otherwise -1."""
 
     name: str
     mode: MonitorMode = "auto"
@@ -50,19 +53,19 @@ class Monitor:
         self.sign = direction(self.name, self.mode)
 
     def begin(self, run: Run) -> None:
-        """Raise ConfigError where the run announces its figures and this is none of them."""
+        """Raise ConfigError if the fit is known not to compute the monitored metric."""
         if run.figures:
             self._check(run.figures)
 
     def _check(self, known: Sequence[str]) -> None:
         if self.name not in known:
             raise ConfigError(
-                f"monitor must name a figure of the epochs; {self.name!r} is none of {', '.join(known)}."
-                + (" Give validation data?" if self.name.startswith("val_") else "")
+                f"monitor must name a metric of the fit; got {self.name!r}. Available: {', '.join(known)}."
+                + (" Metrics that start with val_ require validation data." if self.name.startswith("val_") else "")
             )
 
     def read(self, run: Run, logs: Mapping[str, Any]) -> float | None:
-        """The figure, or None in an epoch without it that was announced (validation need not run in each)."""
+        """Return the metric's value, or None if the epoch lacks it, for example because validation was skipped."""
         if self.name not in logs:
             self._check(run.figures or tuple(logs))
             return None
@@ -73,8 +76,8 @@ class Monitor:
 
 
 @dataclass
-class Best:
-    """The best value so far, and the weights it was reached with. NaN is never an improvement."""
+class BestTracker:
+    """The best metric value so far, with its epoch and weights. NaN is never an improvement."""
 
     sign: int
     value: float | None = None
@@ -82,7 +85,7 @@ class Best:
     params: Array | None = None
 
     def offer(self, value: float, run: Run, min_delta: float = 0.0, keep: bool = True) -> bool:
-        """Whether value improves on the best by more than min_delta; if so it becomes the best."""
+        """Record `value` and return True if it beats the best by over `min_delta`. `keep` also copies the weights."""
         if math.isnan(value) or (self.value is not None and self.sign * (value - self.value) <= min_delta):
             return False
         self.value, self.epoch = value, run.epoch
@@ -91,16 +94,16 @@ class Best:
         return True
 
     def restore(self, run: Run) -> None:
-        """Put the best weights back, in place; nothing where there were none."""
+        """Copy the best weights, if any were kept, into `run.params`."""
         if self.params is not None:
             np.copyto(run.params, self.params)
 
     def state(self) -> dict[str, Any]:
-        """For a checkpoint."""
+        """Return the best value, epoch and weights, to be stored in a checkpoint."""
         state: dict[str, Any] = {} if self.value is None else {"value": self.value, "epoch": self.epoch}
         return state if self.params is None else state | {"params": self.params}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Take over what `state` returned."""
+        """Restore the best value, epoch and weights from a checkpoint."""
         self.value, self.epoch = state.get("value"), state.get("epoch", 0)
         self.params = state.get("params")

@@ -1,7 +1,4 @@
-"""Progress of a fit for people: a live bar in a terminal or notebook, plain lines everywhere else.
-
-Lines of text for people: where they go, and when the next one is due.
-"""
+"""Training progress output: a progress bar in terminals and notebooks, and rate-limited lines in logs."""
 
 from __future__ import annotations
 
@@ -23,11 +20,13 @@ __all__ = ["Lines", "Progress", "epoch_line", "in_notebook", "is_watched", "show
 
 
 class Lines:
-    """Writes lines, and knows whether one is due: after `interval_s` seconds of silence, and then ever more rarely.
+    """Writes progress lines at intervals that grow with the elapsed time.
 
-    stream: None for the usual place when the first line is written, stdout in a notebook and stderr elsewhere. rare:
-    whether `offer` writes due lines alone, a dozen in a quarter of an hour. first: makes a line that comes before all
-    others, or "".
+    Attributes:
+        stream: Output stream. Defaults to stdout in a notebook and stderr elsewhere.
+        interval_s: Minimum time after a line until the next one is due.
+        rare: Whether `offer` drops lines that are not due, leaving about a dozen in 15 minutes.
+        first: Function that returns a header line to write before the first output, or "" for none.
     """
 
     def __init__(self, stream: TextIO | None = None, interval_s: float = 10.0, rare: bool = False) -> None:
@@ -36,77 +35,79 @@ class Lines:
         self.begin()
 
     def begin(self) -> None:
-        """The clock starts."""
+        """Select the output stream and reset the timer."""
         self.out: TextIO = self.stream or (sys.stdout if in_notebook() else sys.stderr)
         self.count = 0
         self._began = self._last = time.monotonic()
 
     @property
     def due(self) -> bool:
-        """Whether it is time for a line."""
+        """Whether enough time has passed to write another line."""
         pause = (self._last - self._began) / (2 if self.rare else 4)
         return time.monotonic() - self._last >= max(self.interval_s, pause)
 
     def offer(self, line: str) -> None:
-        """Write the line, unless lines are rare and none is due."""
+        """Write a line, unless `rare` is set and the previous line is too recent."""
         if self.due or not self.rare:
             self.write(line)
 
     def write(self, line: str) -> None:
-        """Write the line now."""
+        """Write a line regardless of the rate limit."""
         self.begin_text()
         self._write(line)
 
     def begin_text(self) -> None:
-        """Write what comes first, if that has not been done."""
+        """Write the header line if it is still pending."""
         first, self.first = self.first, None
         if first is not None and (line := first()):
             self._write(line)
 
     def _write(self, line: str) -> None:
-        with suppress(OSError):  # whoever read it has left, as a JVM that Ctrl-C has ended; the work goes on
+        with suppress(OSError):  # the pipe's reader may be gone, e.g. a JVM ended by Ctrl-C
             self.out.write(line + "\n")
             self.out.flush()
         self._last, self.count = time.monotonic(), self.count + 1
 
 
 def is_watched() -> bool:
-    """Whether a person looks: in a notebook or a terminal."""
+    """Return whether the output goes to a notebook or a terminal."""
     return in_notebook() or sys.stderr.isatty()
 
 
 def in_notebook() -> bool:
-    """Whether this is an IPython kernel."""
+    """Return whether the process is an IPython kernel."""
     ipython = sys.modules.get("IPython")
     shell = None if ipython is None else ipython.get_ipython()
     return shell is not None and "IPKernelApp" in shell.config
 
 
 def shows_widgets() -> bool:
-    """Whether this is a notebook in which widgets move."""
+    """Return whether the process is a notebook kernel with ipywidgets installed."""
     return in_notebook() and importlib.util.find_spec("ipywidgets") is not None
 
 
-REFRESH_S = 0.1  # least time between two drawings of the bar
-TICK_S = 1.0  # between two looks at how long a phase takes
-MOST_LINES = 20  # of a run with any number of epochs; more where they take long
+REFRESH_S = 0.1  # minimum time between redraws of the bar
+TICK_S = 1.0  # time between status updates during a preparation phase
+MAX_EPOCH_LINES = 20  # slow fits also write a line whenever one is due
 NOT_SHOWN = {"epoch", "step", "lr", "rows", "seconds", "samples_per_s", "slowest_rank"}
-WAITING = 0.3  # share of an epoch that workers may wait for the slowest before it is named
-SHORT_S = 1.0  # an epoch of less counts as so long
+STRAGGLER_WAIT_FRACTION = 0.3  # report a straggler if other workers wait for this fraction of an epoch
+MIN_EPOCH_S = 1.0  # shorter epochs count as this long when looking for stragglers
 
 
 class Progress(Callback):
-    """What the fit is doing, a bar that moves with each update, and lines for finished epochs.
+    """Show the current phase, a progress bar and a summary line per epoch.
 
-    The bar (epoch, loss, samples/s, time left) appears where `stream` is a terminal, or in a notebook that can show
-    widgets. Elsewhere, in a log file or under spark-submit, which passes output through a pipe, there are lines alone.
-    Of many epochs only some have one, about MOST_LINES in all; within a long one there is a line after `interval_s`
-    seconds, and then ever more rarely. A fit in another thread than the main one, as CrossValidator starts them, gets a
-    single line at its end. quiet=True writes nothing.
+    `fit` adds this callback automatically. The bar appears in terminals and in notebooks with ipywidgets; log files and
+    spark-submit get only lines. About 20 evenly spaced epochs get a line, and slow epochs also get intermediate lines.
+    A fit outside the main thread, such as one started by CrossValidator, writes a single line at the end. Used as a
+    context manager, the callback clears its bar even if training fails.
 
-    `fit` shows progress of itself. Where nobody looks, neither in a terminal nor in a notebook, lines are rare: none in
-    the first `interval_s` seconds, about a dozen in a quarter of an hour. Used as a context manager, it clears what has
-    no end of its own, whatever ends the fit.
+    Args:
+        stream: Output stream. Defaults to stdout in a notebook and stderr elsewhere.
+        quiet: Whether to suppress all output.
+        interval_s: Initial time between intermediate lines. The interval grows as training continues.
+        rare: Whether to limit all output to those intervals, which gives about a dozen lines in 15 minutes. `fit` uses
+            this by default outside terminals and notebooks.
     """
 
     def __init__(
@@ -115,18 +116,18 @@ class Progress(Callback):
         self.quiet = quiet
         self._lines = Lines(stream, interval_s, rare)
         self._bar: Any = None
-        self._status: _Status | None = None
-        self._alone = True  # in the main thread
-        self._depth = 0  # contexts that are open: a job may hold one around that of a fit
+        self._status: _StatusTicker | None = None
+        self._in_main_thread = True
+        self._depth = 0  # nesting depth of `with` blocks: a job may open one around the fit's
         self._started = 0.0
-        self._told = 0  # epochs at the last line
+        self._reported_epoch = 0
         self._first_epoch = 0
 
     @classmethod
     def among(cls, callbacks: Sequence[Callback]) -> Progress:
-        """The one that the user has given, else one that writes little where nobody looks."""
-        own = next((callback for callback in callbacks if isinstance(callback, cls)), None)
-        return own or cls(rare=not is_watched())
+        """Return the `Progress` in `callbacks`, or create the default one for the current output stream."""
+        existing = next((callback for callback in callbacks if isinstance(callback, cls)), None)
+        return existing or cls(rare=not is_watched())
 
     def __enter__(self) -> Self:
         if not self._depth:
@@ -139,21 +140,22 @@ class Progress(Callback):
         self._depth -= 1
 
     def phase(self, name: str) -> None:
-        """Say what comes before the first update."""
+        """Show the name and elapsed time of a preparation phase."""
         self._close()
-        if self.quiet or not self._alone:
+        if self.quiet or not self._in_main_thread:
             return
-        if _live(self._lines.out):
-            bar = _tqdm()(desc=name, file=self._lines.out, leave=False, bar_format="{desc}  {elapsed}")
-            self._status = _Status(bar.refresh, bar.close)
+        if _supports_bar(self._lines.out):
+            bar = _get_bar_class()(desc=name, file=self._lines.out, leave=False, bar_format="{desc}  {elapsed}")
+            self._status = _StatusTicker(bar.refresh, bar.close)
         else:
             self._lines.offer(name)
-            self._status = _Status(partial(self._still, name, time.monotonic()))
+            self._status = _StatusTicker(partial(self._report_phase, name, time.monotonic()))
 
     def announce(self, line: Callable[[], str]) -> None:
-        """Write a line of somebody else's ("" for none) before all others: now, or where lines are rare with the first.
+        """Write a header line, such as the dashboard URL, before any further progress output.
 
-        Where nothing is ever written it is not asked for.
+        Args:
+            line: Returns the text, or "" for none. If `rare` is set, it is not called until there is other output.
         """
         if self.quiet:
             return
@@ -163,67 +165,70 @@ class Progress(Callback):
             self._lines.begin_text()
 
     def begin(self, run: Run) -> None:
-        """The clock starts."""
+        """Start the timer for the estimate of the remaining time."""
         if not self._depth:
             self._open()
         self._started = time.monotonic()
-        self._first_epoch = self._told = run.epoch
+        self._first_epoch = self._reported_epoch = run.epoch
 
     def resumed(self, run: Run) -> None:
-        """Say where the fit goes on."""
-        if not self.quiet and self._alone and run.epoch < run.epochs:
+        """Report the epoch and step at which training resumes."""
+        if not self.quiet and self._in_main_thread and run.epoch < run.epochs:
             self._close()
             within = f", after step {run.step_in_epoch}" if run.step_in_epoch else ""
-            self._lines.offer(f"going on in epoch {run.epoch + 1}{within}")
+            self._lines.offer(f"resuming in epoch {run.epoch + 1}{within}")
 
     def step_end(self, run: Run, logs: Logs) -> None:
-        """Move the bar."""
-        if self.quiet or not self._alone:
+        """Advance the progress bar, or write a progress line if one is due."""
+        if self.quiet or not self._in_main_thread:
             return
         if self._status is not None:
             self._close()
-        if self._bar is None and _live(self._lines.out):
-            self._bar = _bar(self._lines.out, run)
+        if self._bar is None and _supports_bar(self._lines.out):
+            self._bar = _create_bar(self._lines.out, run)
         if self._bar is not None:
-            self._bar.set_postfix_str(_step_text(logs), refresh=False)
+            self._bar.set_postfix_str(_format_step(logs), refresh=False)
             self._bar.update()
         elif self._lines.due:
-            of = f"/{run.steps_per_epoch}" if run.steps_per_epoch else ""
-            self._lines.write(f"epoch {run.epoch + 1}  step {run.step_in_epoch}{of}  {_step_text(logs)}")
+            total_suffix = f"/{run.steps_per_epoch}" if run.steps_per_epoch else ""
+            self._lines.write(f"epoch {run.epoch + 1}  step {run.step_in_epoch}{total_suffix}  {_format_step(logs)}")
 
     def epoch_end(self, run: Run, logs: Logs) -> None:
-        """Write the epoch's line, if it is one of those that have one."""
+        """Write the epoch's summary line, subject to the rate limit."""
         self._close()
-        share = MOST_LINES * run.epoch // run.epochs > MOST_LINES * self._told // run.epochs if run.epochs else True
-        usual = not self._lines.rare and (share or self._told == self._first_epoch)
-        if self.quiet or not self._alone or not (usual or self._lines.due):
+        spaced = (
+            not run.epochs
+            or MAX_EPOCH_LINES * run.epoch // run.epochs > MAX_EPOCH_LINES * self._reported_epoch // run.epochs
+        )
+        scheduled = not self._lines.rare and (spaced or self._reported_epoch == self._first_epoch)
+        if self.quiet or not self._in_main_thread or not (scheduled or self._lines.due):
             return
         done = run.epoch - self._first_epoch
         left = None
         if run.epochs and done and run.stop_reason is None:
             left = (time.monotonic() - self._started) / done * (run.epochs - run.epoch)
-        self._told = run.epoch
+        self._reported_epoch = run.epoch
         self._lines.write(epoch_line(logs, run.epochs, left))
 
     def end(self, run: Run) -> None:
-        """Say why the fit ended early, if it did."""
+        """Write the last epoch's line and the reason for an early stop, if any."""
         self._close()
         if self.quiet or (self._lines.rare and not self._lines.count):
             return
-        if len(run.history) and self._told != run.epoch:
+        if len(run.history) and self._reported_epoch != run.epoch:
             self._lines.write(epoch_line(run.history[-1], run.epochs))
-        if run.stop_reason is not None and self._alone:
+        if run.stop_reason is not None and self._in_main_thread:
             self._lines.write(f"stopped after epoch {run.epoch}: {run.stop_reason}")
 
     def _open(self) -> None:
-        """The place to write to, and the time, at the beginning of a fit."""
+        """Reset the output stream and timer at the start of a fit."""
         self._lines.begin()
-        self._alone = threading.current_thread() is threading.main_thread()
+        self._in_main_thread = threading.current_thread() is threading.main_thread()
 
-    def _still(self, phase: str, began: float) -> None:
-        """Say that a phase goes on, if a line is due."""
+    def _report_phase(self, phase: str, began: float) -> None:
+        """Write the elapsed time of a running phase if a line is due."""
         if self._lines.due:
-            self._lines.write(f"{phase}  {_clock(time.monotonic() - began)}")
+            self._lines.write(f"{phase}  {_format_duration(time.monotonic() - began)}")
 
     def _close(self) -> None:
         for shown in (self._status, self._bar):
@@ -232,35 +237,35 @@ class Progress(Callback):
         self._status = self._bar = None
 
 
-class _Status:
-    """Calls `tell` every second while something is being done, from a thread; `wipe` when it is over."""
+class _StatusTicker:
+    """Calls `refresh` every second from a background thread, and `clear` when closed."""
 
-    def __init__(self, tell: Callable[[], object], wipe: Callable[[], object] = lambda: None) -> None:
-        self._tell, self._wipe = tell, wipe
-        self._over = threading.Event()
+    def __init__(self, refresh: Callable[[], object], clear: Callable[[], object] = lambda: None) -> None:
+        self._refresh, self._clear = refresh, clear
+        self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="sparkdl-status", daemon=True)
         self._thread.start()
 
     def _run(self) -> None:
-        while not self._over.wait(TICK_S):
-            self._tell()
+        while not self._stopped.wait(TICK_S):
+            self._refresh()
 
     def close(self) -> None:
-        """End the thread, and wipe what it has shown."""
-        self._over.set()
+        """Stop the thread and clear its output."""
+        self._stopped.set()
         self._thread.join()
-        self._wipe()
+        self._clear()
 
 
 def epoch_line(logs: Mapping[str, Any], epochs: int = 0, left: float | None = None) -> str:
-    """One line about an epoch: training figures, then those of validation, speed, time, and `left` seconds to go.
+    """Format an epoch's metrics, throughput and duration as one line. `left` is the remaining time in seconds.
 
     Example: `epoch  3/20  loss 0.1234  accuracy 0.967  val_loss 0.1410  1,234 samples/s  12.3 s  eta 0:01:10`.
     """
     epoch = str(logs["epoch"])
     parts = [f"epoch {epoch.rjust(len(str(epochs)))}/{epochs}" if epochs else f"epoch {epoch}"]
     parts += [
-        f"{name} {_figure(name, value)}"
+        f"{name} {_format_metric(name, value)}"
         for name, value in logs.items()
         if name not in NOT_SHOWN and not name.endswith("_s") and isinstance(value, int | float)
     ]
@@ -268,16 +273,16 @@ def epoch_line(logs: Mapping[str, Any], epochs: int = 0, left: float | None = No
         parts.append(f"{logs['samples_per_s']:,.0f} samples/s")
     if "seconds" in logs:
         parts.append(f"{logs['seconds']:.1f} s")
-    waited = max(logs.get("waiting_s", [0.0])) / max(logs.get("seconds", 0.0), SHORT_S)
-    if waited > WAITING and "slowest_rank" in logs:
+    waited = max(logs.get("waiting_s", [0.0])) / max(logs.get("seconds", 0.0), MIN_EPOCH_S)
+    if waited > STRAGGLER_WAIT_FRACTION and "slowest_rank" in logs:
         parts.append(f"rank {logs['slowest_rank']} is slow: others wait {100 * waited:.0f} %")
     if left is not None:
-        parts.append(f"eta {_clock(left)}")
+        parts.append(f"eta {_format_duration(left)}")
     return "  ".join(parts)
 
 
-def _figure(name: str, value: float) -> str:
-    """Shares such as an accuracy with three decimals, losses and errors, whose size is open, with four digits."""
+def _format_metric(name: str, value: float) -> str:
+    """Format a metric value: losses and errors with four decimals, scores such as accuracy with three."""
     if name.removeprefix("val_").startswith(("loss", "mse", "mae")):
         return f"{value:.4f}" if 1e-3 <= abs(value) < 1e4 or value == 0 else f"{value:.3e}"
     if isinstance(value, int):
@@ -285,25 +290,25 @@ def _figure(name: str, value: float) -> str:
     return f"{value:.3f}" if abs(value) < 1e4 else f"{value:.4g}"
 
 
-def _step_text(logs: Logs) -> str:
-    # A loss of exactly 0 is that of no rows, as a server has them that trains nothing itself.
-    parts = [f"{name} {_figure(name, value)}" for name, value in logs.items() if name == "loss" and value]
+def _format_step(logs: Logs) -> str:
+    # A dedicated parameter server processes no rows and reports a loss of 0, which is not shown.
+    parts = [f"{name} {_format_metric(name, value)}" for name, value in logs.items() if name == "loss" and value]
     if "samples_per_s" in logs:
         parts.append(f"{logs['samples_per_s']:,.0f} samples/s")
     return "  ".join(parts)
 
 
-def _clock(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     minutes, s = divmod(round(seconds), 60)
     hours, minutes = divmod(minutes, 60)
     return f"{hours}:{minutes:02}:{s:02}"
 
 
-def _bar(stream: TextIO, run: Run) -> Any:
-    """A bar over the updates of the epoch under way."""
-    of = f"/{run.epochs}" if run.epochs else ""
-    return _tqdm()(
-        desc=f"epoch {run.epoch + 1}{of}",
+def _create_bar(stream: TextIO, run: Run) -> Any:
+    """Create a progress bar for the updates of the current epoch."""
+    total_suffix = f"/{run.epochs}" if run.epochs else ""
+    return _get_bar_class()(
+        desc=f"epoch {run.epoch + 1}{total_suffix}",
         total=run.steps_per_epoch or None,
         initial=run.step_in_epoch - 1,
         file=stream,
@@ -315,21 +320,21 @@ def _bar(stream: TextIO, run: Run) -> Any:
     )
 
 
-def _tqdm() -> Any:
-    """The kind of bar for this place, without tqdm's watcher thread, which would outlive the fit."""
+def _get_bar_class() -> Any:
+    """Return the tqdm class for the current environment, notebook or terminal."""
     if shows_widgets():
         from tqdm.auto import tqdm
     else:
         from tqdm import tqdm
 
     class Bar(tqdm):  # type: ignore[misc]
-        """A bar."""
+        """Progress bar without tqdm's monitor thread, which would outlive the fit."""
 
         monitor_interval = 0
 
     return Bar
 
 
-def _live(stream: TextIO) -> bool:
-    """Whether somebody can see a bar move."""
+def _supports_bar(stream: TextIO) -> bool:
+    """Return whether the stream can display an updating progress bar."""
     return shows_widgets() or stream.isatty()

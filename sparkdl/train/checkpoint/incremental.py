@@ -1,4 +1,4 @@
-"""Checkpoints that hold what has changed since the last whole one."""
+"""Incremental checkpoints, which store only the changes since the last full checkpoint."""
 
 from __future__ import annotations
 
@@ -12,23 +12,28 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.train.sparse.dirty_rows import ROWS, TableRows
 
-__all__ = ["Increment", "LastWhole", "digests", "with_base"]
+__all__ = ["FullCheckpoint", "Increment", "hash_callback_arrays", "merge_increment"]
 
 
 class Increment(NamedTuple):
-    """The arrays of a state that an earlier whole one lacks, and what `with_base` must know to bring both together."""
+    """The arrays that changed since a full checkpoint, and a reference to that checkpoint (`builds_on`)."""
 
     arrays: Mapping[str, Array]
     builds_on: Mapping[str, Any]
 
 
 @dataclass
-class LastWhole:
-    """The last whole checkpoint that this process has written.
+class FullCheckpoint:
+    """The last full checkpoint written by this process, which serves as the base of incremental ones.
 
-    Others build on it until they have as many bytes as it has, all together. Since each has more than the one before,
-    that is when a further whole one costs less than to go on: where each has a share f more of the rows, after
-    sqrt(2 / f) of them. seal: of its arrays. known: `digests` of these.
+    Increments are written until their total size reaches that of the base. Each is larger than the previous one, so a
+    new full checkpoint is cheaper from then on. If each adds a fraction f of the rows, that is after sqrt(2 / f)
+    increments.
+
+    Attributes:
+        name: Name of the checkpoint's folder.
+        seal: Size and checksum of its tensor file.
+        known: Hashes of its callback arrays.
     """
 
     name: str
@@ -37,34 +42,37 @@ class LastWhole:
     _written: int = field(default=0, init=False)
 
     def increment(self, arrays: Mapping[str, Array], rows: TableRows) -> Increment | None:
-        """What has changed since in the arrays of a state, in large tables these rows; None where all costs less."""
-        remembered = digests(arrays)
-        same = [name for name, digest in remembered.items() if self.known.get(name) == digest]
-        own = rows.take({name: a for name, a in arrays.items() if name not in remembered}) | {ROWS: rows.rows}
-        own |= {name: arrays[name] for name in remembered if name not in same}
-        size = sum(a.nbytes for a in own.values())
+        """Build an increment with the changed embedding `rows`, or return None if a full checkpoint is due."""
+        hashes = hash_callback_arrays(arrays)
+        unchanged = [name for name, digest in hashes.items() if self.known.get(name) == digest]
+        changed = rows.take({name: a for name, a in arrays.items() if name not in hashes}) | {ROWS: rows.rows}
+        changed |= {name: arrays[name] for name in hashes if name not in unchanged}
+        size = sum(a.nbytes for a in changed.values())
         if self._written + size > self.seal["size"]:
             return None
         self._written += size
-        return Increment(own, {"name": self.name, **self.seal, "tables": dict(rows.firsts), "same": same})
+        return Increment(changed, {"name": self.name, **self.seal, "tables": dict(rows.firsts), "same": unchanged})
 
 
-def with_base(state: Mapping[str, Any], own: Mapping[str, Array], whole: Mapping[str, Array]) -> dict[str, Array]:
-    """The whole arrays of a state, given its own and those of the checkpoint that it builds on, which are used up.
+def merge_increment(
+    state: Mapping[str, Any], increment: Mapping[str, Array], base: Mapping[str, Array]
+) -> dict[str, Array]:
+    """Merge an incremental checkpoint's arrays into those of its base, modifying the base arrays in place.
 
-    Errors: KeyError and ValueError where they do not fit.
+    Raises:
+        KeyError, ValueError: If the increment does not match the base.
     """
     builds_on = state["builds_on"]
-    rows = TableRows(state["layout"], builds_on["tables"], own[ROWS])
-    return {name: whole[name] for name in builds_on["same"]} | rows.put(own, whole)
+    rows = TableRows(state["layout"], builds_on["tables"], increment[ROWS])
+    return {name: base[name] for name in builds_on["same"]} | rows.put(increment, base)
 
 
-def digests(arrays: Mapping[str, Array]) -> dict[str, str]:
-    """Of what callbacks remember, such as the best weights, which change once in an epoch at most."""
-    return {name: _digest(a) for name, a in arrays.items() if name.startswith("callbacks/")}
+def hash_callback_arrays(arrays: Mapping[str, Array]) -> dict[str, str]:
+    """Hash the arrays of callback state, such as the best weights, which change at most once per epoch."""
+    return {name: _hash_array(a) for name, a in arrays.items() if name.startswith("callbacks/")}
 
 
-def _digest(array: Array) -> str:
-    found = hashlib.blake2b(f"{array.dtype}{array.shape}".encode())
-    found.update(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)
-    return found.hexdigest()
+def _hash_array(array: Array) -> str:
+    hasher = hashlib.blake2b(f"{array.dtype}{array.shape}".encode())
+    hasher.update(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)
+    return hasher.hexdigest()

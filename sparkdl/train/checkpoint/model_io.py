@@ -1,9 +1,9 @@
-"""A trained model as a folder: what it is, its weights, and how it came about. No pickle, nothing half written.
+"""Saving and loading model folders. A folder is written atomically and contains no pickled data.
 
-model.json           format and package version, net, loss, input shape, data description, metrics, date; the seals
-                     of the other files, and its own
-weights.safetensors  one tensor for each parameter, under its name in the layout; of int8 weights NAME and NAME:scale
-history.json         the training history, a JSON list of records
+model.json           format and package versions, network, loss, input shape, data description, metrics, creation time,
+                     and checksums of all three files
+weights.safetensors  one tensor per parameter, named as in the layout; int8 weights have NAME and NAME:scale
+history.json         the training history, as a list of epoch records
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import errno
 import json
 import logging
 import posixpath
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timezone
 from typing import Any
@@ -20,10 +20,11 @@ from typing import Any
 import numpy as np
 
 import sparkdl
+from sparkdl._compat import check_format_version
 from sparkdl._typing import Array
 from sparkdl.errors import ConfigError, InvalidValueError, ModelFormatError, TrainingError
 from sparkdl.inputs import Inputs
-from sparkdl.nn import Model
+from sparkdl.nn import Layer, Loss, Model
 from sparkdl.nn.codec import decode_layer, decode_loss, encode
 from sparkdl.nn.layout import Constants
 from sparkdl.nn.transforms.quantize import int8_tensors, taken_apart
@@ -31,7 +32,7 @@ from sparkdl.storage.files import Files
 from sparkdl.storage.folders import publish_folder, published
 from sparkdl.storage.records import read_sealed, sealed
 from sparkdl.storage.tensors import check_seal, pack, seal, unpack
-from sparkdl.train.checkpoint.warm_start import MODEL, WEIGHTS, fill
+from sparkdl.train.checkpoint.warm_start import FORMAT_VERSION, MODEL, WEIGHTS, fill
 from sparkdl.train.history import History
 from sparkdl.train.metrics import METRICS, Metric, decode_metric, encode_metric
 
@@ -39,23 +40,30 @@ __all__ = ["FORMAT_VERSION", "ModelState", "load_model", "model_exists", "model_
 
 log = logging.getLogger(__name__)
 
-FORMAT_VERSION = 2
-FLOATS_VERSION = 1  # which has no int8 weights
+FLOATS_VERSION = 1  # written for models without int8 weights, so that older releases can read them
 HISTORY = "history.json"
 FILES = (WEIGHTS, HISTORY, MODEL)
-MOST_NET = 1 << 20  # characters of a net's description: thousands of layers
-MOST_BYTES = 1 << 30  # of a history
-HEADER_BYTES = 100_000_000  # of a safetensors file, at most
-SHOWN = 400  # characters of an error about a folder that is none of ours
-TRIES = 3  # to read a folder that is being replaced
+MAX_NET_CHARS = 1 << 20  # enough for thousands of layers
+MAX_HISTORY_BYTES = 1 << 30
+HEADER_BYTES = 100_000_000  # maximum size of a safetensors header
+MAX_ERROR_CHARS = 400
+READ_ATTEMPTS = 3  # another process may be replacing the folder
+
+CustomLayers = Mapping[str, type[Layer]] | Sequence[type[Layer]] | None
+CustomLosses = Mapping[str, type[Loss]] | Sequence[type[Loss]] | None
 
 
 @dataclass(frozen=True)
 class ModelState:
-    """A trained model and what must stay with it.
+    """The contents of a model folder.
 
-    `params` is the flat vector of `model.layout`; `data` describes the data it was trained on, input schema and label
-    mapping among it, as plain JSON that belongs to the data layer. `created` is the UTC time of saving, ISO 8601.
+    Attributes:
+        model: Network, loss and input shape.
+        params: Flat parameter vector in the order of `model.layout`.
+        data: JSON form of the `DataInfo`, including the input schema and the label mapping.
+        metrics: Metrics that evaluation reports by default.
+        history: Training history.
+        created: UTC time of saving, in ISO 8601 format.
     """
 
     model: Model
@@ -67,31 +75,30 @@ class ModelState:
 
 
 def save_model(files: Files, path: str, state: ModelState, overwrite: bool = False) -> None:
-    """Write the model's folder, whole or not at all; an older model gives way only to a complete new one.
+    """Write a model folder atomically. An existing model is replaced only once the new one is complete.
 
-    Errors: ConfigError where the path exists and overwrite is off; TrainingError where there is no room for it;
-    ValueError for a custom layer that is no dataclass.
+    Raises:
+        ConfigError: If the path exists and `overwrite` is false.
+        TrainingError: If the disk is full.
+        ValueError: If a custom layer or loss is not a dataclass.
     """
     contents = model_files(state)
     try:
         publish_folder(files, path, contents, overwrite)
     except FileExistsError as e:
-        raise ConfigError(f"The model folder {path} exists. Choose another, or pass overwrite=True.") from e
+        raise ConfigError(f"The model folder {path} exists. Choose another path or pass overwrite=True.") from e
     except OSError as e:
         if e.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
         size, room = sum(map(len, contents.values())) / 1e3, files.room(path) / 1e3
         raise TrainingError(
-            f"The model takes {size:,.0f} kB, but {path} has room for {room:,.0f} kB. What was there is as before. "
-            "Make room, or choose another folder."
+            f"Not enough disk space: the model needs {size:,.0f} kB, but {path} has {room:,.0f} kB free. "
+            "Existing files are unchanged. Free some space or choose another folder."
         ) from e
 
 
 def model_files(state: ModelState) -> dict[str, bytes]:
-    """The files of a model's folder by name, in the order in which they are to be written.
-
-    Errors: ValueError for a layer or loss of a user's own that is no dataclass.
-    """
+    """Serialize a model to a mapping from file name to contents, in the order in which to write the files."""
     model, params = state.model, state.params
     assert params.shape == (model.layout.size,), (params.shape, model.layout.size)
     weights = pack(model.layout.views(params) | int8_tensors(model))
@@ -106,94 +113,95 @@ def model_files(state: ModelState) -> dict[str, bytes]:
         "inputs": model.in_shape.to_json() if isinstance(model.in_shape, Inputs) else None,
         "dtype": str(params.dtype),
         "data": state.data,
-        "metrics": _metrics_data(state.metrics),
+        "metrics": _encode_metrics(state.metrics),
         "weights": seal(weights),
         "history": seal(history),
     }
     return {WEIGHTS: weights, HISTORY: history, MODEL: sealed(description)}
 
 
-def load_model(files: Files, path: str) -> ModelState:
-    """Read what `save_model` wrote. Layers and losses of a user's own must have been defined or imported before.
+def load_model(files: Files, path: str, layers: CustomLayers = None, losses: CustomLosses = None) -> ModelState:
+    """Read a model folder.
 
-    Errors: ModelFormatError where the folder is no model, is damaged, or was written by a newer version.
+    Args:
+        files: File system that holds the folder.
+        path: Path of the folder.
+        layers: Custom layer classes, by stored name. Classes that are already defined are found without it.
+        losses: Custom loss classes, by stored name.
+
+    Raises:
+        ModelFormatError: If the folder is not a model, is corrupt, or has a newer format version.
     """
-    for left in reversed(range(TRIES)):
-        place = published(files, path, FILES)
+    for retries_left in reversed(range(READ_ATTEMPTS)):
+        folder = published(files, path, FILES)
         try:
-            return _load(files, place)
+            return _load(files, folder, layers, losses)
         except FileNotFoundError as e:
-            if not left:
-                raise _missing(files, path) from e
+            if not retries_left:
+                raise _build_missing_error(files, path) from e
         except ModelFormatError:
             raise
-        except Exception as e:  # whatever a damaged folder, or one made to do harm, lets the classes raise
-            what = f"{MODEL} has no {e}" if isinstance(e, KeyError) else str(e) or type(e).__name__
-            raise ModelFormatError(f"The model in {path} cannot be read: {what[:SHOWN]}") from e
+        except Exception as e:  # a corrupt or malicious description can make constructors raise anything
+            reason = f"{MODEL} has no {e}" if isinstance(e, KeyError) else str(e) or type(e).__name__
+            raise ModelFormatError(f"The model in {path} cannot be read: {reason[:MAX_ERROR_CHARS]}") from e
     raise AssertionError
 
 
 def model_exists(files: Files, path: str) -> bool:
-    """Whether `load_model` would find something at path."""
+    """Return whether `path` exists, or holds a model whose replacement was interrupted."""
     return files.exists(path) or published(files, path, FILES) != path
 
 
-def _load(files: Files, path: str) -> ModelState:
-    text = read_sealed(files, posixpath.join(path, MODEL))
-    _check_version(path, text)
-    if len(json.dumps(text["net"])) > MOST_NET:
-        raise InvalidValueError(f"a net is described by at most {MOST_NET:,} characters")
-    in_shape = Inputs.from_json(text["inputs"]) if text.get("inputs") else tuple(text["in_shape"])
-    model = Model(decode_layer(text["net"]), decode_loss(text["loss"]), in_shape)
-    if text["dtype"] not in ("float32", "float64"):
-        raise InvalidValueError(f'dtype must be "float32" or "float64"; got {text["dtype"]!r}')
-    most = model.layout.size * np.dtype(text["dtype"]).itemsize + HEADER_BYTES
-    weights = _read(files, posixpath.join(path, WEIGHTS), text["weights"], most)
-    history = _read(files, posixpath.join(path, HISTORY), text.get("history"), MOST_BYTES)  # 0.1.0 did not seal it
+def _load(files: Files, path: str, layers: CustomLayers, losses: CustomLosses) -> ModelState:
+    record = read_sealed(files, posixpath.join(path, MODEL))
+    check_format_version(record, FORMAT_VERSION, f"The model in {path}")
+    if len(json.dumps(record["net"])) > MAX_NET_CHARS:
+        raise InvalidValueError(f"the network description must have at most {MAX_NET_CHARS:,} characters")
+    in_shape = Inputs.from_json(record["inputs"]) if record.get("inputs") else tuple(record["in_shape"])
+    # The first release wrote neither key, and stored custom classes under bare names that may now be built in.
+    legacy = "history" not in record and "inputs" not in record
+    net, loss = decode_layer(record["net"], layers, legacy=legacy), decode_loss(record["loss"], losses, legacy=legacy)
+    model = Model(net, loss, in_shape)
+    if record["dtype"] not in ("float32", "float64"):
+        raise InvalidValueError(f'dtype must be "float32" or "float64"; got {record["dtype"]!r}')
+    max_bytes = model.layout.size * np.dtype(record["dtype"]).itemsize + HEADER_BYTES
+    weights = _read_verified(files, posixpath.join(path, WEIGHTS), record["weights"], max_bytes)
+    history = _read_verified(files, posixpath.join(path, HISTORY), record.get("history"), MAX_HISTORY_BYTES)
     tensors, matrices = taken_apart(unpack(weights))
     if matrices:
         if any(model.layout.shapes().get(name) != matrix.shape for name, matrix in matrices.items()):
-            raise InvalidValueError(f"its int8 weights {', '.join(matrices)} are not those of its net")
+            raise InvalidValueError(f"the int8 weights {', '.join(matrices)} do not match the network")
         model = replace(model, constants=Constants(matrices))
-    params = np.empty(sum(t.size for t in tensors.values()), text["dtype"])  # whatever the description claims
+    params = np.empty(sum(t.size for t in tensors.values()), record["dtype"])  # bounded by the file size
     fill(params, path, tensors, model.layout)
-    metrics = tuple(decode_metric(m) for m in text["metrics"])
-    return ModelState(model, params, text["data"], metrics, History.from_json(history.decode()), text["created"])
+    metrics = tuple(decode_metric(m) for m in record["metrics"])
+    return ModelState(model, params, record["data"], metrics, History.from_json(history.decode()), record["created"])
 
 
-def _read(files: Files, path: str, expected: Mapping[str, Any] | None, most: int) -> bytes:
-    """A file of at most `most` bytes, and the one that was sealed."""
-    if (size := files.size(path)) > most:
-        raise InvalidValueError(f"{path} has {size:,} bytes, more than the {most:,} that could be expected")
+def _read_verified(files: Files, path: str, expected: Mapping[str, Any] | None, max_bytes: int) -> bytes:
+    """Read a file after checking its size limit, and verify its checksum if one is expected."""
+    if (size := files.size(path)) > max_bytes:
+        raise InvalidValueError(f"{path} has {size:,} bytes, more than the limit of {max_bytes:,}")
     data = files.read_bytes(path)
     if expected is not None:
         check_seal(data, expected, "contents")
     return data
 
 
-def _missing(files: Files, path: str) -> ModelFormatError:
+def _build_missing_error(files: Files, path: str) -> ModelFormatError:
     if not files.exists(path):
         return ModelFormatError(f"There is no model in {path}: the folder does not exist.")
-    found = files.listdir(path)
-    missing = [name for name in (MODEL, WEIGHTS, HISTORY) if name not in found]
+    entries = files.listdir(path)
+    missing = [name for name in (MODEL, WEIGHTS, HISTORY) if name not in entries]
     return ModelFormatError(
-        f"{path} is not a model's folder: it lacks {', '.join(missing)} and holds "
-        f"{', '.join(found[:5]) or 'nothing'}. Give the folder that training has written."
+        f"{path} is not a model folder: it lacks {', '.join(missing)} and holds "
+        f"{', '.join(entries[:5]) or 'nothing'}. Pass the folder to which the model was saved."
     )
 
 
-def _metrics_data(metrics: tuple[Metric, ...]) -> list[dict[str, Any]]:
-    """The metrics as data; custom ones, without which a model is whole, are left out rather than fail its saving."""
+def _encode_metrics(metrics: tuple[Metric, ...]) -> list[dict[str, Any]]:
+    """Encode the built-in metrics. Custom metrics are skipped with a warning, so that saving succeeds."""
     custom = [m.name for m in metrics if type(m) not in METRICS.values()]
     if custom:
         log.warning("custom metrics are not saved with the model: %s", ", ".join(custom))
     return [encode_metric(m) for m in metrics if m.name not in custom]
-
-
-def _check_version(path: str, text: Mapping[str, Any]) -> None:
-    if text["format_version"] > FORMAT_VERSION:
-        raise ModelFormatError(
-            f"The model in {path} has format version {text['format_version']}, written by sparkdl "
-            f"{text.get('sparkdl_version', '(unknown)')}; this is sparkdl {sparkdl.__version__}, which reads "
-            f"versions up to {FORMAT_VERSION}. Upgrade sparkdl, or save the model with an older one."
-        )

@@ -1,4 +1,4 @@
-"""Reading checkpoints: which there are in a folder, and the newest that is intact."""
+"""Listing the checkpoints in a folder and reading the newest intact one."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-import sparkdl
+from sparkdl._compat import check_format_version
 from sparkdl._typing import Array
-from sparkdl.errors import InvalidValueError, ModelFormatError
-from sparkdl.storage.files import Files, NoFileError
+from sparkdl.errors import InvalidValueError
+from sparkdl.storage.files import Files, NoFileError, list_folder
 from sparkdl.storage.folders import published
 from sparkdl.storage.records import read_sealed
 from sparkdl.storage.tensors import check_seal, unpack
-from sparkdl.train.checkpoint.incremental import with_base
+from sparkdl.train.checkpoint.incremental import merge_increment
 
 __all__ = [
     "DAMAGED",
     "FORMAT_VERSION",
+    "FULL_FORMAT",
     "STATE",
     "TENSORS",
-    "WHOLE_FORMAT",
     "Checkpoint",
     "checkpoint_names",
     "newest_checkpoint",
@@ -31,82 +31,88 @@ __all__ = [
 
 log = logging.getLogger(__name__)
 
-WHOLE_FORMAT, FORMAT_VERSION = 1, 2  # the newer one is that of checkpoints that build on another
+FULL_FORMAT, FORMAT_VERSION = 1, 2  # only incremental checkpoints need version 2
 STATE, TENSORS = "state.json", "state.safetensors"
-PARTS = ("run", "schedule", "strategy", "callbacks", "layout", "history")  # of the state, without which none goes on
-DAMAGED = (FileNotFoundError, NoFileError, KeyError, TypeError, ValueError)  # what reading a broken one may raise
+REQUIRED_KEYS = ("run", "schedule", "strategy", "callbacks", "layout", "history")
+DAMAGED = (FileNotFoundError, NoFileError, KeyError, TypeError, ValueError)  # raised by corrupt checkpoints
 
 
 class Checkpoint(NamedTuple):
-    """One that was found intact."""
+    """A checkpoint that has been read and verified: its path, JSON state and tensors."""
 
     path: str
     state: dict[str, Any]
     tensors: dict[str, Array]
 
+    @property
+    def is_legacy(self) -> bool:
+        """Whether the first release wrote this checkpoint, without metadata about the data and hyperparameters."""
+        return "about" not in self.state
+
     def about(self, part: str) -> Any:
-        """What its writer was told to note (`Checkpoints.about`); None where it was told nothing of the kind."""
+        """Return an entry of the run metadata (`Checkpoints.about`), or None if it was not recorded."""
         return self.state.get("about", {}).get(part)
 
     @property
     def data(self) -> dict[str, Any] | None:
-        """The description of the data, as `SavedWeights` have it."""
-        found: dict[str, Any] | None = self.about("data")
-        return found
+        """The training data's `DataInfo` in JSON form, or None if it was not recorded."""
+        info: dict[str, Any] | None = self.about("data")
+        return info
 
 
 def newest_checkpoint(files: Files, folder: str) -> Checkpoint | None:
-    """The newest intact checkpoint in the folder; damaged ones are passed over with a warning in the log.
+    """Read the newest intact checkpoint in a folder, if any. Corrupt checkpoints are skipped with a warning.
 
-    Errors: ModelFormatError for one that a newer version wrote.
+    Raises:
+        ModelFormatError: If a checkpoint has a newer format version.
     """
     for name in checkpoint_names(files, folder):
         path = posixpath.join(folder, name)
         try:
-            return _read(files, path)
+            return _read_checkpoint(files, path)
         except DAMAGED as e:
             log.warning("checkpoint %s is damaged (%s); trying the one before it", path, e)
     return None
 
 
-def checkpoint_names(files: Files, folder: str) -> list[str]:
-    """Names of all checkpoints in the folder, intact or not, the newest first; of one half replaced, too."""
-    found = files.listdir(folder) if files.exists(folder) else []
-    matches = (re.fullmatch(r"(step-\d+)|\.(step-\d+)\.old-[0-9a-f]+", name) for name in found)
+def checkpoint_names(files: Files, folder: str, *, entries: list[str] | None = None) -> list[str]:
+    """List the checkpoints in a folder, newest first, including corrupt and partly replaced ones.
+
+    Pass the folder's listing as `entries` to save a request to an object store.
+    """
+    entries = list_folder(files, folder) if entries is None else entries
+    matches = (re.fullmatch(r"(step-\d+)|\.(step-\d+)\.old-[0-9a-f]+", name) for name in entries)
     return sorted({match[1] or match[2] for match in matches if match}, key=step_of, reverse=True)
 
 
-def _read(files: Files, path: str) -> Checkpoint:
-    place = published(files, path, (STATE, TENSORS))
-    state = read_sealed(files, posixpath.join(place, STATE))
-    if state["format_version"] > FORMAT_VERSION:
-        raise ModelFormatError(
-            f"Checkpoint {path} has format version {state['format_version']}, written by sparkdl "
-            f"{state['versions']['sparkdl']}; this is sparkdl {sparkdl.__version__}, which reads versions up to "
-            f"{FORMAT_VERSION}. Upgrade sparkdl, or start in another folder."
-        )
-    if missing := [name for name in PARTS if name not in state]:
-        raise InvalidValueError(f"its state has no {missing[0]}")
-    tensors = _tensors(files, place, state["tensors"])
-    return Checkpoint(path, state, _joined(files, path, state, tensors) if "builds_on" in state else tensors)
+def _read_checkpoint(files: Files, path: str) -> Checkpoint:
+    location = published(files, path, (STATE, TENSORS))
+    state = read_sealed(files, posixpath.join(location, STATE))
+    check_format_version(state, FORMAT_VERSION, f"Checkpoint {path}")
+    if missing := [name for name in REQUIRED_KEYS if name not in state]:
+        raise InvalidValueError(f"{STATE} is missing the key {missing[0]!r}")
+    tensors = _read_tensors(files, location, state["tensors"])
+    return Checkpoint(path, state, _merge_with_base(files, path, state, tensors) if "builds_on" in state else tensors)
 
 
-def _joined(files: Files, path: str, state: Mapping[str, Any], own: Mapping[str, Array]) -> dict[str, Array]:
-    """The whole arrays of a checkpoint that has what changed since another one."""
+def _merge_with_base(
+    files: Files, path: str, state: Mapping[str, Any], increment: Mapping[str, Array]
+) -> dict[str, Array]:
+    """Read the base of an incremental checkpoint and return the merged tensors."""
     base = posixpath.join(posixpath.dirname(path), state["builds_on"]["name"])
     try:
-        whole = _tensors(files, published(files, base, (STATE, TENSORS)), state["builds_on"])
+        base_tensors = _read_tensors(files, published(files, base, (STATE, TENSORS)), state["builds_on"])
     except DAMAGED as e:
-        raise InvalidValueError(f"it builds on {base}, which cannot be used: {e}") from e
-    return with_base(state, own, whole)
+        raise InvalidValueError(f"the incremental checkpoint builds on {base}, which cannot be used: {e}") from e
+    return merge_increment(state, increment, base_tensors)
 
 
-def _tensors(files: Files, place: str, seal: Mapping[str, Any]) -> dict[str, Array]:
-    data = files.read_bytes(posixpath.join(place, TENSORS))
+def _read_tensors(files: Files, location: str, seal: Mapping[str, Any]) -> dict[str, Array]:
+    data = files.read_bytes(posixpath.join(location, TENSORS))
     check_seal(data, seal)
     return unpack(data)
 
 
 def step_of(name: str) -> int:
-    """The step after which a checkpoint of this name was written."""
+    """Parse the step number from a checkpoint name such as "step-00000120"."""
     return int(name.removeprefix("step-"))

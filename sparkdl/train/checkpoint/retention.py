@@ -1,4 +1,4 @@
-"""The folder of a fit's checkpoints: which of them stay, and which go where there is no room."""
+"""Checkpoint retention: which checkpoints to keep, and which to evict when the disk is full."""
 
 from __future__ import annotations
 
@@ -20,14 +20,17 @@ __all__ = ["SLACK_BYTES", "CheckpointFolder"]
 
 log = logging.getLogger(__name__)
 
-FULL = (errno.ENOSPC, errno.EDQUOT)
-SLACK_BYTES = 64 << 10  # what a file system may need beside the contents of two files
+DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
+SLACK_BYTES = 64 << 10  # allowance for file system overhead per checkpoint
 
 
-class _Note(NamedTuple):
-    """The figure by which a checkpoint may be the best, more being better, and the one that it builds on, if any.
+class _Summary(NamedTuple):
+    """The properties of a checkpoint that decide whether it is kept.
 
-    own: whether it is one of this run's, and can be read.
+    Attributes:
+        score: Value of the `keep_best` metric, signed so that higher is better.
+        base: Name of the full checkpoint that an incremental one depends on.
+        own: Whether the checkpoint is readable and belongs to this run.
     """
 
     score: float
@@ -37,11 +40,10 @@ class _Note(NamedTuple):
 
 @dataclass
 class CheckpointFolder:
-    """Writes checkpoints into a folder, and deletes those that need not stay.
+    """Writes checkpoints to a folder and deletes expired ones.
 
-    The last `keep_last` stay, the last `keep_last` that are whole, on which others may build, and, where `keep_best`
-    names a figure of the history, the one of the epoch that was best by it. What one of them builds on stays with it.
-    So where one file is damaged, another whole state is left, unless keep_last is 1.
+    It keeps the last `keep_last` checkpoints, the last `keep_last` full checkpoints, the best checkpoint by the metric
+    `keep_best`, and the bases of all these. With `keep_last` >= 2, training can resume even if any one file is corrupt.
     """
 
     files: Files
@@ -49,92 +51,97 @@ class CheckpointFolder:
     keep_last: int
     keep_best: str | None
     mode: MonitorMode
-    _notes: dict[str, _Note] = field(default_factory=dict, init=False, repr=False)
+    _summaries: dict[str, _Summary] = field(default_factory=dict, init=False, repr=False)
 
     def names(self) -> list[str]:
-        """As `checkpoint_names`."""
+        """List the checkpoints in the folder, newest first."""
         return checkpoint_names(self.files, self.folder)
 
     def path(self, name: str, *file: str) -> str:
-        """Where a checkpoint lies, or a file of it."""
+        """Return the path of a checkpoint, or of a file in it."""
         return posixpath.join(self.folder, name, *file)
 
     def begin(self, step: int) -> None:
-        """Begin with a run that has come so far; checkpoints of later steps are another's, or are damaged."""
+        """Mark checkpoints after the starting `step` as disposable: they are corrupt or from another run."""
         for name in self.names():
             if step_of(name) > step:
-                self._notes[name] = self._note(name)._replace(score=-math.inf, own=False)
+                self._summaries[name] = self._read_summary(name)._replace(score=-math.inf, own=False)
 
     def can_build(self, name: str, base: str) -> bool:
-        """Whether a checkpoint can build on another one, which must be older, and still there."""
+        """Return whether `base` still exists and is older than the incremental checkpoint `name`."""
         return step_of(base) < step_of(name) and self.files.exists(self.path(base, TENSORS))
 
     def write(self, name: str, contents: Mapping[str, bytes], state: Mapping[str, Any]) -> None:
-        """Publish a checkpoint; where there is no room for it beside the older ones, they go first, the oldest first.
+        """Write a checkpoint atomically, evicting older ones if the disk is full.
 
-        Whatever others build on goes after them, and what this one builds on stays. state: what `contents` say.
+        Args:
+            name: Name of the checkpoint's folder.
+            contents: File contents by file name.
+            state: The parsed form of its state.json.
         """
-        note = self._note_of(state)
+        summary = self._summarize(state)
         while True:
             try:
                 publish_folder(self.files, self.path(name), contents, overwrite=True, alone=True)
                 break
             except OSError as e:
                 missing = sum(map(len, contents.values())) + SLACK_BYTES - self.files.room(self.folder)
-                full = e.errno in FULL or (e.errno is None and missing > 0)  # Hadoop's errors have no number
-                oldest = self._first_to_go(name, note.base, missing) if full else None
+                full = e.errno in DISK_FULL_ERRNOS or (e.errno is None and missing > 0)  # Hadoop's errors have no errno
+                oldest = self._choose_eviction(name, summary.base, missing) if full else None
                 if oldest is None:
                     raise
                 path = self.path(oldest)
-                log.warning("there is no room for a further checkpoint: %s goes before %s is written", path, name)
+                log.warning("the disk is full: deleting checkpoint %s to make room for %s", path, name)
                 self.files.delete(path)
-        self._notes[name] = note
+        self._summaries[name] = summary
 
     def tidy(self, newest: str) -> None:
-        """Delete what need not stay. Later steps than the newest belong to a course that the run has left."""
-        names = self.names()
-        past = [name for name in names if step_of(name) <= step_of(newest) and self._note(name).own]
-        whole = [name for name in past if self._note(name).base is None]
-        keep = {*past[: self.keep_last], *whole[: self.keep_last], *self._best(past)}
-        keep |= {base for name in keep if (base := self._note(name).base) is not None}
-        for name in self.files.listdir(self.folder):
+        """Delete expired checkpoints, temporary folders, and stale checkpoints with a step after `newest`."""
+        entries = self.files.listdir(self.folder)
+        names = checkpoint_names(self.files, self.folder, entries=entries)
+        past = [name for name in names if step_of(name) <= step_of(newest) and self._read_summary(name).own]
+        full = [name for name in past if self._read_summary(name).base is None]
+        keep = {*past[: self.keep_last], *full[: self.keep_last], *self._find_best(past)}
+        keep |= {base for name in keep if (base := self._read_summary(name).base) is not None}
+        for name in entries:
             if name.startswith(".step-") or (name in names and name not in keep):
                 self.files.delete(posixpath.join(self.folder, name))
 
-    def _first_to_go(self, new: str, base: str | None, missing: int) -> str | None:
-        """One of a course that the run has left, else the oldest, though none that another builds on, nor `base`.
+    def _choose_eviction(self, new: str, base: str | None, missing: int) -> str | None:
+        """Choose a checkpoint to evict: a stale one if possible, otherwise the oldest.
 
-        None where there is none, or where what a run would go on from would go for nothing.
+        The bases of incremental checkpoints are never chosen. Return None if there is no candidate, or if deleting the
+        last resumable checkpoint would still not free the `missing` bytes.
         """
-        there = [name for name in self.names() if name != base]
-        there.sort(key=lambda name: step_of(name) > step_of(new) or not self._note(name).own)
-        needed = {self._note(name).base for name in there}
-        spare = [name for name in there if name not in needed]
-        last = {there[0], self._note(there[0]).base} if there else set()
-        if not spare or (last.issuperset(there) and missing > sum(map(self._size, there))):
+        existing = [name for name in self.names() if name != base]
+        existing.sort(key=lambda name: step_of(name) > step_of(new) or not self._read_summary(name).own)
+        needed = {self._read_summary(name).base for name in existing}
+        evictable = [name for name in existing if name not in needed]
+        last = {existing[0], self._read_summary(existing[0]).base} if existing else set()
+        if not evictable or (last.issuperset(existing) and missing > sum(map(self._size, existing))):
             return None
-        return spare[-1]
+        return evictable[-1]
 
     def _size(self, name: str) -> int:
         return sum(self.files.size(self.path(name, file)) for file in (STATE, TENSORS))
 
-    def _best(self, names: list[str]) -> list[str]:
-        """The name of the best checkpoint, the earliest of equals; empty without keep_best or without a figure."""
-        best = max(reversed(names), key=lambda name: self._note(name).score)
-        return [best] if self._note(best).score > -math.inf else []
+    def _find_best(self, names: list[str]) -> list[str]:
+        """Return a list with the best checkpoint (the earliest on ties), or an empty list if none has a score."""
+        best = max(reversed(names), key=lambda name: self._read_summary(name).score)
+        return [best] if self._read_summary(best).score > -math.inf else []
 
-    def _note(self, name: str) -> _Note:
-        if name not in self._notes:
+    def _read_summary(self, name: str) -> _Summary:
+        if name not in self._summaries:
             try:
-                self._notes[name] = self._note_of(read_sealed(self.files, self.path(name, STATE)))
+                self._summaries[name] = self._summarize(read_sealed(self.files, self.path(name, STATE)))
             except DAMAGED:
-                self._notes[name] = _Note(-math.inf, None, own=False)
-        return self._notes[name]
+                self._summaries[name] = _Summary(-math.inf, None, own=False)
+        return self._summaries[name]
 
-    def _note_of(self, state: Mapping[str, Any]) -> _Note:
+    def _summarize(self, state: Mapping[str, Any]) -> _Summary:
         base = state.get("builds_on")
         score = -math.inf
         if self.keep_best is not None and not state["run"]["step_in_epoch"] and state["history"]:
             value = state["history"][-1].get(self.keep_best, math.nan) * direction(self.keep_best, self.mode)
             score = -math.inf if math.isnan(value) else value
-        return _Note(score, None if base is None else base["name"])
+        return _Summary(score, None if base is None else base["name"])

@@ -1,4 +1,4 @@
-"""Saved weights to start from: those of a model's folder, with what it says of its data, or of a file alone."""
+"""Loading initial weights from a model folder or a standalone safetensors file."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._compat import check_format_version
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError, ModelFormatError
 from sparkdl.nn import Layout, take_weights
@@ -19,10 +20,11 @@ from sparkdl.storage.records import read_sealed
 from sparkdl.storage.tensors import check_seal, seal, unpack
 
 __all__ = [
+    "FORMAT_VERSION",
     "MODEL",
     "WEIGHTS",
-    "Grown",
     "SavedWeights",
+    "VocabularyGrowth",
     "check_layout",
     "fill",
     "load_weights",
@@ -31,21 +33,23 @@ __all__ = [
 
 log = logging.getLogger(__name__)
 
+FORMAT_VERSION = 2  # newest model format
 MODEL, WEIGHTS = "model.json", "weights.safetensors"
 
 
-class Grown(NamedTuple):
-    """What the data of a further training have more of than those of the weights, each as (then, now).
+class VocabularyGrowth(NamedTuple):
+    """Classes and category values that the data has gained since the weights were trained.
 
-    classes: of the labels, which the last axis of the last layer's parameters counts. values: of categories in a table,
-    which the first axis of their vectors' table `E` counts.
+    Attributes:
+        classes: Old and new number of classes, which is the last axis of the output layer's parameters.
+        values: Old and new size of each enlarged vocabulary, which is the first axis of its embedding table `E`.
     """
 
     classes: tuple[int, int] = (0, 0)
     values: frozenset[tuple[int, int]] = frozenset()
 
     def explains(self, name: str, old: tuple[int, ...], new: tuple[int, ...]) -> bool:
-        """Whether a parameter's two shapes differ by new classes or values alone, or by both."""
+        """Return whether new classes and category values account for a parameter's change of shape."""
         if len(old) != len(new) or old == new:
             return False
         first = (old[0], new[0]) in self.values and name.endswith("/E")
@@ -55,14 +59,14 @@ class Grown(NamedTuple):
         return all(a == b or i in explained for i, (a, b) in enumerate(zip(old, new, strict=True)))
 
 
-NOTHING = Grown()
+NO_GROWTH = VocabularyGrowth()
 
 
 class SavedWeights(NamedTuple):
-    """Weights by name as they lie at `path`, and their checksum.
+    """Named weight tensors read from `path`, with the checksum of their file.
 
-    data, net: descriptions where a model's folder has them. A safetensors file alone knows neither the scaling of the
-    features nor what the classes were.
+    `data` and `net` are the data and network descriptions from model.json. They are None for a standalone safetensors
+    file, which records neither feature scaling nor classes.
     """
 
     path: str
@@ -71,42 +75,46 @@ class SavedWeights(NamedTuple):
     data: dict[str, Any] | None = None
     net: dict[str, Any] | None = None
 
-    def fill(self, layout: Layout, params: Array, grown: Grown = NOTHING) -> None:
-        """Copy them into params (layout.size,), in place; what is new by `grown` keeps what params holds.
+    def fill(self, layout: Layout, params: Array, grown: VocabularyGrowth = NO_GROWTH) -> None:
+        """Copy the weights into `params` (layout.size,), in place.
 
-        So does the last layer where a file alone has one for other classes, or none (see `nn.take_weights`).
+        Entries for new classes and category values keep their initial values. So does the output layer if a standalone
+        file has none of the right size (see `nn.take_weights`).
 
-        Errors: ModelFormatError where the weights belong to another model.
+        Raises:
+            ModelFormatError: If the weights belong to a different network.
         """
         if self.data is not None:
             fill(params, self.path, self.tensors, layout, grown)
             return
         _check_floats(self.path, {name: self.tensors[name] for name in layout.shapes() if name in self.tensors})
         try:
-            found = take_weights(layout, params, self.tensors)
+            report = take_weights(layout, params, self.tensors)
         except ValueError as e:
             raise ModelFormatError(f"{self.path} was written for another model. {e}") from e
-        if found.left:
-            log.warning("%s: %s. The last layer starts anew.", self.path, found)
+        if report.left:
+            log.warning("%s: %s. The output layer is trained from scratch.", self.path, report)
 
 
 def read_weights(files: Files, path: str) -> SavedWeights:
-    """The weights in a model's folder or a safetensors file; the file may be torchvision's for a ResNet or VGG.
+    """Read the weights of a model folder or a safetensors file, which may be a torchvision ResNet or VGG.
 
-    Errors: ModelFormatError where there are none, or damaged ones.
+    Raises:
+        ModelFormatError: If the weights are missing, corrupt, quantized or in a newer format.
     """
-    bare = path.endswith(".safetensors")
-    folder = path if bare else published(files, path, (MODEL, WEIGHTS))
-    name = path if bare else posixpath.join(folder, WEIGHTS)
+    standalone = path.endswith(".safetensors")
+    folder = path if standalone else published(files, path, (MODEL, WEIGHTS))
+    name = path if standalone else posixpath.join(folder, WEIGHTS)
     try:
         raw, data, net = files.read_bytes(name), None, None
-        if not bare and files.exists(posixpath.join(folder, MODEL)):
-            text = read_sealed(files, posixpath.join(folder, MODEL))
-            check_seal(raw, text["weights"])
-            data, net = text["data"], text["net"]
+        if not standalone and files.exists(posixpath.join(folder, MODEL)):
+            record = read_sealed(files, posixpath.join(folder, MODEL))
+            check_format_version(record, FORMAT_VERSION, f"The model in {path}")
+            check_seal(raw, record["weights"])
+            data, net = record["data"], record["net"]
         tensors = unpack(raw)
         if any(tensor.dtype == np.int8 for tensor in tensors.values()):
-            raise InvalidValueError("int8 weights are for predictions. Start from the model that they were made of.")
+            raise InvalidValueError("int8 weights are for predictions only. Start from the unquantized model.")
         return SavedWeights(name, tensors, seal(raw)["crc32"], data, net)
     except FileNotFoundError as e:
         raise ModelFormatError(f"There are no weights in {path}: {name} does not exist.") from e
@@ -115,36 +123,50 @@ def read_weights(files: Files, path: str) -> SavedWeights:
 
 
 def load_weights(files: Files, path: str, layout: Layout, params: Array) -> None:
-    """Fill params (layout.size,), in place, with the weights at path. Errors: as `read_weights` and its `fill`."""
+    """Read saved weights into a flat parameter vector, in place.
+
+    Args:
+        files: File system that holds the weights.
+        path: Model folder or safetensors file.
+        layout: Names and shapes of the model's parameters.
+        params: Vector (layout.size,) to fill.
+
+    Raises:
+        ModelFormatError: If the weights cannot be read or belong to a different network.
+    """
     read_weights(files, path).fill(layout, params)
 
 
-def fill(params: Array, path: str, tensors: Mapping[str, Array], layout: Layout, grown: Grown = NOTHING) -> None:
-    """Copy the named tensors into the flat vector, once they are known to be those of the layout."""
+def fill(
+    params: Array, path: str, tensors: Mapping[str, Array], layout: Layout, grown: VocabularyGrowth = NO_GROWTH
+) -> None:
+    """Check that named tensors match the layout, then copy them into the flat vector `params`, in place."""
     shapes = {name: t.shape for name, t in tensors.items()}
-    own = {name: shape for name, shape in layout.shapes().items() if name in shapes}
-    there = shapes | {name: shape for name, shape in own.items() if grown.explains(name, shapes[name], shape)}
+    expected = {name: shape for name, shape in layout.shapes().items() if name in shapes}
+    grown_shapes = shapes | {
+        name: shape for name, shape in expected.items() if grown.explains(name, shapes[name], shape)
+    }
     names = [*layout.shapes(), *sorted(tensors)]
-    check_layout(path, {name: there[name] for name in names if name in there}, layout)
+    check_layout(path, {name: grown_shapes[name] for name in names if name in grown_shapes}, layout)
     _check_floats(path, tensors)
     for name, view in layout.views(params).items():
         view[tuple(map(slice, tensors[name].shape))] = tensors[name]
 
 
 def _check_floats(path: str, tensors: Mapping[str, Array]) -> None:
-    """Raise ModelFormatError naming the first tensor at path that holds other numbers."""
+    """Raise ModelFormatError if a tensor does not have a floating-point dtype."""
     for name, tensor in tensors.items():
         if tensor.dtype.kind != "f":
-            raise ModelFormatError(f"{path}: weights are floating-point numbers; {name} holds {tensor.dtype}.")
+            raise ModelFormatError(f"{path}: weights must be floating-point numbers; {name} holds {tensor.dtype}.")
 
 
-def check_layout(path: str, found: Mapping[str, Iterable[int]], layout: Layout) -> None:
-    """Raise ModelFormatError naming the first parameter in which what lies at path differs from the layout."""
-    theirs = [(name, tuple(shape)) for name, shape in found.items()]
-    for other, own in zip_longest(theirs, layout.shapes().items()):
-        if other != own:
-            here, there = (f"{p[0]} {p[1]}" if p else "no further parameter" for p in (own, other))
+def check_layout(path: str, shapes: Mapping[str, Iterable[int]], layout: Layout) -> None:
+    """Raise ModelFormatError naming the first stored parameter whose name or shape differs from the layout."""
+    stored_shapes = [(name, tuple(shape)) for name, shape in shapes.items()]
+    for stored, expected in zip_longest(stored_shapes, layout.shapes().items()):
+        if stored != expected:
+            expected_text, stored_text = (f"{p[0]} {p[1]}" if p else "no further parameter" for p in (expected, stored))
             raise ModelFormatError(
-                f"{path} was written for another model: where this one has {here}, it holds {there}. "
-                f"Take the configuration it was written with, or another folder."
+                f"{path} was written for another model: the network expects {expected_text}, but the file has "
+                f"{stored_text}. Use the network that it was written with, or choose another folder."
             )

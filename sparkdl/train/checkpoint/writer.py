@@ -1,11 +1,9 @@
-"""Checkpoints: a fit as it stands, on disk or in any store, so that it goes on bit for bit after an end of any kind.
+"""Writing and restoring checkpoints, from which training resumes with bitwise identical results.
 
-One checkpoint is one folder, `step-00000120`, of two files: `state.safetensors` with parameters, optimizer slots and
-the callbacks' arrays, and `state.json` with everything else. The folder appears whole (`publish_folder`), and
-`state.json` seals the other file and itself: what does not match its size and checksum is passed over when reading.
+A checkpoint is an atomically written folder such as `step-00000120`. Its `state.safetensors` holds parameters,
+optimizer state and callback arrays. Its `state.json` holds everything else, including the checksums of both files.
 
-Where it is known which rows of large tables have changed, a checkpoint may have these alone and build on the last one
-that has all (`last_whole.py`).
+If the strategy tracks which embedding rows have changed, a checkpoint may store only those rows (`incremental.py`).
 """
 
 from __future__ import annotations
@@ -28,12 +26,12 @@ from sparkdl.storage.lock import Lock
 from sparkdl.storage.records import sealed
 from sparkdl.storage.tensors import pack, seal, under
 from sparkdl.train.callbacks.monitor import MonitorMode, direction
-from sparkdl.train.checkpoint.incremental import Increment, LastWhole, digests
+from sparkdl.train.checkpoint.incremental import FullCheckpoint, Increment, hash_callback_arrays
 from sparkdl.train.checkpoint.reader import (
     FORMAT_VERSION,
+    FULL_FORMAT,
     STATE,
     TENSORS,
-    WHOLE_FORMAT,
     Checkpoint,
     newest_checkpoint,
 )
@@ -49,15 +47,24 @@ log = logging.getLogger(__name__)
 
 @dataclass
 class Checkpoints:
-    """The checkpoints of one fit in one folder: when they are due, what they hold, which are kept.
+    """Writes, prunes and restores the checkpoints of one fit.
 
-    One is due after every `every_steps` updates and every `every_epochs` epochs (None: not for that reason), and
-    when the fit ends. The last `keep_last` stay, and, where `keep_best` names a figure of the history, also the one
-    of the epoch that was best by it, with all that these build on (see `CheckpointFolder`). `layout` describes the
-    parameters, and `about` the fit: plain values that each checkpoint gives back (`Checkpoint.state["about"]`).
-    `lock` is what keeps other jobs out of the folder.
+    A checkpoint is always written when the fit ends. A failed write is logged and does not stop training.
 
-    A checkpoint that cannot be written is no reason to end a fit: the log tells, and the next one is tried.
+    Args:
+        files: File system to write to.
+        folder: Folder for the checkpoints.
+        layout: Names and shapes of the parameters.
+        every_steps: Number of updates between checkpoints, or None.
+        every_epochs: Number of epochs between checkpoints, or None.
+        keep_last: Number of recent checkpoints to keep.
+        keep_best: Name of a metric. The checkpoint of its best epoch is kept as well.
+        mode: Whether to minimize ("min") or maximize ("max") that metric. "auto" infers it from the name.
+        about: JSON metadata about the run, stored in each checkpoint.
+        lock: Lock that keeps other jobs from writing to the folder.
+
+    Raises:
+        ConfigError: If an interval or `keep_last` is below 1, or `mode` is invalid.
     """
 
     files: Files
@@ -70,8 +77,8 @@ class Checkpoints:
     mode: MonitorMode = "auto"
     about: Mapping[str, Any] = field(default_factory=dict)
     lock: Lock | None = None
-    _saved: tuple[int, int] | None = field(default=None, init=False, repr=False)
-    _whole: LastWhole | None = field(default=None, init=False, repr=False)
+    _last_saved: tuple[int, int] | None = field(default=None, init=False, repr=False)
+    _last_full: FullCheckpoint | None = field(default=None, init=False, repr=False)
 
     def __post_init__(self) -> None:
         for name in ("every_steps", "every_epochs", "keep_last"):
@@ -80,123 +87,135 @@ class Checkpoints:
                 raise ConfigError(f"{name} must be an integer >= 1; got {value}.")
         if self.keep_best is not None:
             direction(self.keep_best, self.mode)
-        self._kept = CheckpointFolder(self.files, self.folder, self.keep_last, self.keep_best, self.mode)
+        self._retention = CheckpointFolder(self.files, self.folder, self.keep_last, self.keep_best, self.mode)
 
     def step_end(self, run: Run, updates: int = 1) -> None:
-        """Save within an epoch, if one has become due in the last `updates` updates, which were made at once."""
+        """Save a mid-epoch checkpoint if one became due during the last `updates` updates."""
         if self._is_due(run, updates):
             self.save(run)
 
     def epoch_end(self, run: Run, updates: int = 1) -> None:
-        """Save after an epoch, if one is due for it, or has become due in its last updates."""
+        """Save a checkpoint if one is due after this epoch or became due during the last `updates` updates."""
         if self._is_due(run, updates) or (self.every_epochs is not None and run.epoch % self.every_epochs == 0):
             self.save(run)
 
     def finish(self, run: Run) -> None:
-        """Save where the fit ends, unless that is done."""
-        if self._saved != (run.epoch, run.step):
+        """Save the final checkpoint, unless this step has already been saved."""
+        if self._last_saved != (run.epoch, run.step):
             self.save(run)
 
     def save(self, run: Run) -> None:
-        """Write a checkpoint, then delete those that need not stay.
-
-        Checkpoints of later steps go too: they belong to a course that this run has left.
-        """
+        """Write a checkpoint of `run`, then delete expired checkpoints and any with a later step number."""
         name = f"step-{run.step:08d}"
-        path = self._kept.path(name)
+        path = self._retention.path(name)
         if self.lock is not None and self.lock.lost:
             log.warning("checkpoint %s is not written: another job has taken the folder over", path)
             return
         try:
             self._write(name, run)
-            self._saved = run.epoch, run.step
+            self._last_saved = run.epoch, run.step
             log.info("checkpoint written: %s", path)
-            self._kept.tidy(name)
+            self._retention.tidy(name)
         except OSError as e:
-            log.warning("checkpoint %s could not be written; training goes on without it: %s", path, e)
+            log.warning("checkpoint %s could not be written; training continues without it: %s", path, e)
 
     def _write(self, name: str, run: Run) -> None:
-        """Write what has changed since the last whole checkpoint; all, where that is not known or does not pay."""
-        arrays, state = _tensors(run), self._state(run)
-        part = self._increment(name, run, arrays)
-        if part is not None:
+        """Write an incremental checkpoint if that is possible and cheaper, otherwise a full one."""
+        arrays, state = _collect_tensors(run), self._build_state(run)
+        increment = self._build_increment(name, run, arrays)
+        if increment is not None:
             try:
-                more = {"format_version": FORMAT_VERSION, "builds_on": part.builds_on}
-                self._publish(name, part.arrays, state | more)
+                base_reference = {"format_version": FORMAT_VERSION, "builds_on": increment.builds_on}
+                self._publish(name, increment.arrays, state | base_reference)
                 return
             except OSError as e:
-                log.info("%s is written whole, which may take the place of others: %s", name, e)
-        self._whole = None
-        found = self._publish(name, arrays, state)
+                log.info(
+                    "incremental checkpoint %s failed; writing a full one, which may evict older ones: %s", name, e
+                )
+        self._last_full = None
+        checksum = self._publish(name, arrays, state)
         if run.marks is not None:
-            self._whole = LastWhole(name, found, digests(arrays))
+            self._last_full = FullCheckpoint(name, checksum, hash_callback_arrays(arrays))
             run.marks.clear()
 
-    def _increment(self, name: str, run: Run, arrays: Mapping[str, Array]) -> Increment | None:
-        rows, whole = run.changed_rows(), self._whole
-        if rows is None or whole is None or not self._kept.can_build(name, whole.name):
+    def _build_increment(self, name: str, run: Run, arrays: Mapping[str, Array]) -> Increment | None:
+        rows, base = run.changed_rows(), self._last_full
+        if rows is None or base is None or not self._retention.can_build(name, base.name):
             return None
-        return whole.increment(arrays, rows)
+        return base.increment(arrays, rows)
 
     def _publish(self, name: str, arrays: Mapping[str, Array], state: Mapping[str, Any]) -> dict[str, int]:
-        """Write the checkpoint's two files; returns the seal of its arrays."""
+        """Write a checkpoint's two files, and return the size and checksum of its tensor file."""
         data = pack(arrays)
-        found = seal(data)
-        state = {**state, "tensors": found}
-        self._kept.write(name, {TENSORS: data, STATE: sealed(state, nan=True)}, state)
-        return found
+        checksum = seal(data)
+        state = {**state, "tensors": checksum}
+        self._retention.write(name, {TENSORS: data, STATE: sealed(state, nan=True)}, state)
+        return checksum
 
     def begin(self, run: Run) -> None:
-        """Before the first step: see what is there. Raises ConfigError without room for a checkpoint of such a run."""
-        self._kept.begin(-1 if self._saved is None else run.step)
-        needed = SLACK_BYTES + sum(array.nbytes for array in _tensors(run).values())
-        older = [self._kept.path(name, TENSORS) for name in self._kept.names()]
+        """Scan the folder for existing checkpoints before the first step.
+
+        Raises:
+            ConfigError: If there is not enough disk space for one checkpoint of `run`.
+        """
+        self._retention.begin(-1 if self._last_saved is None else run.step)
+        needed = SLACK_BYTES + sum(array.nbytes for array in _collect_tensors(run).values())
+        older = [self._retention.path(name, TENSORS) for name in self._retention.names()]
         room = self.files.room(self.folder) + sum(self.files.size(path) for path in older if self.files.exists(path))
         if room < needed:
             raise ConfigError(
-                f"checkpoint.folder: a checkpoint takes {needed / 1e6:,.1f} MB, but {self.folder} has room for "
-                f"{room / 1e6:,.1f} MB. Make room, or choose another folder."
+                f"Not enough disk space: a checkpoint takes {needed / 1e6:,.1f} MB, but {self.folder} has "
+                f"{room / 1e6:,.1f} MB free. Free some space or choose another checkpoint folder."
             )
 
     def latest(self) -> Checkpoint | None:
-        """The newest intact one in the folder, as `newest_checkpoint`."""
+        """Read the newest intact checkpoint in the folder, or return None if there is none."""
         return newest_checkpoint(self.files, self.folder)
 
     def restore(self, run: Run, found: Checkpoint | None = None, same: bool = True) -> bool:
-        """Bring run, in place, to where the newest intact checkpoint, or `found`, stands; False where there is none.
+        """Load a checkpoint into the training state, in place.
 
-        Unless the run is to be the `same`, an optimizer or a schedule of another kind begins anew. Errors:
-        ModelFormatError where its parameters or optimizer slots are not those of the run.
+        Args:
+            run: State to overwrite.
+            found: Checkpoint to load. Defaults to the newest intact one.
+            same: Whether the checkpoint must use the same optimizer and schedule. If false, state that belongs to a
+                different type of optimizer or schedule is discarded.
+
+        Returns:
+            Whether there was a checkpoint to load.
+
+        Raises:
+            ModelFormatError: If the checkpoint's parameters or optimizer state do not match `run`.
         """
         found = found or self.latest()
         if found is None:
             return False
         state, tensors = found.state, found.tensors
         check_layout(found.path, state["layout"], self.layout)
-        slots = under("opt/", tensors)
-        if not same and slots.keys() != run.opt_state.keys():
-            slots = run.opt_state
-        _check_arrays(found.path, {"params": tensors["params"]} | slots, {"params": run.params} | run.opt_state)
+        opt_state = under("opt/", tensors)
+        if not same and opt_state.keys() != run.opt_state.keys():
+            opt_state = run.opt_state
+        _check_arrays(found.path, {"params": tensors["params"]} | opt_state, {"params": run.params} | run.opt_state)
         _compare_versions(found, run.params)
         others = {name: a for name, a in tensors.items() if not name.startswith("opt/")}
         if not same and state["schedule"].keys() != run.schedule_state.keys():
             state = state | {"schedule": run.schedule_state}
-        run.restore(RunState(others | {f"opt/{name}": slot for name, slot in slots.items()}, state))
+        run.restore(RunState(others | {f"opt/{name}": slot for name, slot in opt_state.items()}, state))
         run.callback_state = {k: v | under(f"callbacks/{k}/", tensors) for k, v in state["callbacks"].items()}
         run.history = History(state["history"])
         run.stop_reason = None
         if posixpath.dirname(found.path) == self.folder:
-            self._saved = run.epoch, run.step
+            self._last_saved = run.epoch, run.step
         log.info("resuming from %s: epoch %d, step %d", found.path, run.epoch, run.step)
         return True
 
     def _is_due(self, run: Run, updates: int) -> bool:
         return self.every_steps is not None and run.step % self.every_steps < updates
 
-    def _state(self, run: Run) -> dict[str, Any]:
+    def _build_state(self, run: Run) -> dict[str, Any]:
         return {
-            "format_version": WHOLE_FORMAT,
-            "versions": _versions(run.params),
+            "format_version": FULL_FORMAT,
+            "versions": _get_versions(run.params),
             "about": dict(self.about),
             **run.state().values,
             "stop_reason": run.stop_reason,
@@ -206,35 +225,35 @@ class Checkpoints:
         }
 
 
-def _versions(params: Array) -> dict[str, str]:
-    """What the bits of a run depend on besides data and settings, as this process has it."""
+def _get_versions(params: Array) -> dict[str, str]:
+    """Return the library versions and the kernel type, which affect floating-point rounding."""
     return {"sparkdl": sparkdl.__version__, "numpy": np.__version__, "kernels": kernels_in_use(params.dtype)}
 
 
-def _compare_versions(found: Checkpoint, params: Array) -> None:
-    """Log what keeps a run from going on bit for bit, though not from going on."""
-    present = _versions(params)
-    if others := {name: v for name, v in found.state["versions"].items() if v != present.get(name)}:
+def _compare_versions(checkpoint: Checkpoint, params: Array) -> None:
+    """Warn if different library versions or kernels may prevent a bitwise identical resumption."""
+    present = _get_versions(params)
+    if changed := {name: v for name, v in checkpoint.state["versions"].items() if v != present.get(name)}:
         log.warning(
-            "checkpoint %s was written with %s; with %s the run goes on to rounding, not bit for bit",
-            found.path,
-            ", ".join(f"{name} {v}" for name, v in others.items()),
-            ", ".join(f"{name} {present.get(name)}" for name in others),
+            "checkpoint %s was written with %s; with %s the results may not be bitwise identical",
+            checkpoint.path,
+            ", ".join(f"{name} {v}" for name, v in changed.items()),
+            ", ".join(f"{name} {present.get(name)}" for name in changed),
         )
 
 
-def _tensors(run: Run) -> dict[str, Array]:
+def _collect_tensors(run: Run) -> dict[str, Array]:
     arrays = dict(run.state().arrays)
     for callback, state in run.callback_state.items():
         arrays |= split_state(f"callbacks/{callback}/", state)[0]
     return arrays
 
 
-def _check_arrays(path: str, found: Mapping[str, Array], expected: Mapping[str, Array]) -> None:
-    kinds = [{name: f"{a.dtype} {a.shape}" for name, a in arrays.items()} for arrays in (found, expected)]
-    if kinds[0] != kinds[1]:
-        name = next(n for n in [*kinds[1], *sorted(kinds[0])] if kinds[0].get(n) != kinds[1].get(n))
+def _check_arrays(path: str, stored: Mapping[str, Array], expected: Mapping[str, Array]) -> None:
+    specs = [{name: f"{a.dtype} {a.shape}" for name, a in arrays.items()} for arrays in (stored, expected)]
+    if specs[0] != specs[1]:
+        name = next(n for n in [*specs[1], *sorted(specs[0])] if specs[0].get(n) != specs[1].get(n))
         raise ModelFormatError(
-            f"{path} was written with another optimizer or dtype: it holds {kinds[0].get(name, 'no')} {name}, this run "
-            f"needs {kinds[1].get(name, 'none')}. Take the configuration it was written with, or another folder."
+            f"{path} was written with another optimizer or dtype: it holds {specs[0].get(name, 'no')} {name}, this run "
+            f"needs {specs[1].get(name, 'none')}. Use the original optimizer and dtype, or choose another folder."
         )

@@ -1,7 +1,7 @@
-"""Metrics as sums that add up across shards, and are divided only when a figure is asked for."""
+"""Classification and regression metrics, accumulated as sums that can be added across workers."""
 
 from sparkdl.train.metrics.base import Metric
-from sparkdl.train.metrics.classes import (
+from sparkdl.train.metrics.classification import (
     AUC,
     F1,
     Accuracy,
@@ -13,7 +13,7 @@ from sparkdl.train.metrics.classes import (
     TopKAccuracy,
 )
 from sparkdl.train.metrics.metric_set import METRICS, MetricSet, decode_metric, default_metrics, encode_metric
-from sparkdl.train.metrics.values import R2, MeanAbsoluteError, MeanSquaredError
+from sparkdl.train.metrics.regression import R2, MeanAbsoluteError, MeanSquaredError
 
 __all__ = [
     "AUC",

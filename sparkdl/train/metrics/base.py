@@ -1,4 +1,4 @@
-"""The contract of a metric, and what several share."""
+"""Base class of metrics."""
 
 from __future__ import annotations
 
@@ -11,11 +11,10 @@ __all__ = ["Metric", "ratio"]
 
 
 class Metric(ABC):
-    """One figure, made of sums. Subclasses are frozen dataclasses and are final.
+    """A metric computed from sums that can be added across batches and workers.
 
-    `update` takes outputs z and predictions pred = loss.link(z), both (N, ...), targets y, and sample weights w (N,).
-    Where `target` is "classes", pred (N, K) are probabilities and y (N,) integers; a single column (N, 1) is the
-    probability of class 1 of two. A quotient whose divisor is 0 (no rows, no such class) counts as 0.
+    Subclasses are frozen dataclasses. They set `target` to "classes" for classification or "values" for regression. A
+    ratio with a zero denominator, such as the precision of a class that is never predicted, is reported as 0.
     """
 
     target: ClassVar[Literal["classes", "values"]]
@@ -23,25 +22,38 @@ class Metric(ABC):
     @property
     @abstractmethod
     def name(self) -> str:
-        """The figure's name in histories and results."""
+        """The metric's key in histories and evaluation results."""
 
     @abstractmethod
     def size(self, out_shape: Shape) -> int:
-        """Number of sums for outputs of this shape. Raises ValueError where the metric does not apply to it."""
+        """Return the accumulator length for predictions of shape `out_shape`.
+
+        Raises:
+            ValueError: If the metric does not support that shape.
+        """
 
     @abstractmethod
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
-        """Add the sums of these rows into acc (size,), float64, in place."""
+        """Add a batch to the accumulator, in place.
+
+        Args:
+            acc: Accumulator (size,), float64.
+            z: Network outputs (N, ...).
+            pred: Predictions `loss.link(z)`. For classification, these are the class probabilities (N, K) or the
+                probability of the positive class (N, 1).
+            y: Targets. For classification, these are class indices (N,).
+            w: Sample weights (N,).
+        """
 
     @abstractmethod
     def result(self, acc: Array) -> float | list[Any]:
-        """The figure that the sums amount to."""
+        """Compute the metric's value from the accumulator `acc`."""
 
     def tells(self, acc: Array) -> bool:
-        """Whether the sums can tell a good model from a bad one."""
+        """Return whether the metric is informative for the accumulated rows. AUC, for one, needs both classes."""
         return True
 
 
 def ratio(part: Any, whole: Any) -> float:
-    """The quotient; 0 where whole is 0."""
+    """Return `part / whole`, or 0 if `whole` is 0."""
     return float(part / whole) if whole else 0.0

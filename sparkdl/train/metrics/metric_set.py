@@ -1,8 +1,7 @@
-"""Loss and metrics of a fit in one vector of sums."""
+"""The metric registry, and the accumulator that combines a fit's loss and metrics."""
 
 from __future__ import annotations
 
-import difflib
 import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping
@@ -12,11 +11,12 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._text import suggest
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn import Loss
+from sparkdl.nn import Loss, Standardized
 from sparkdl.train.metrics.base import Metric
-from sparkdl.train.metrics.classes import (
+from sparkdl.train.metrics.classification import (
     AUC,
     F1,
     Accuracy,
@@ -27,9 +27,11 @@ from sparkdl.train.metrics.classes import (
     Recall,
     TopKAccuracy,
 )
-from sparkdl.train.metrics.values import R2, MeanAbsoluteError, MeanSquaredError
+from sparkdl.train.metrics.regression import R2, MeanAbsoluteError, MeanSquaredError
 
 __all__ = ["METRICS", "MetricSet", "decode_metric", "default_metrics", "encode_metric"]
+
+MAX_UNCENTERED_MEAN = 1e3  # in standard deviations; R2's sums of squares keep 10 digits up to here
 
 METRICS: dict[str, Callable[..., Metric]] = {
     "accuracy": Accuracy,
@@ -47,44 +49,59 @@ METRICS: dict[str, Callable[..., Metric]] = {
 
 
 def encode_metric(metric: Metric) -> dict[str, Any]:
-    """The metric as plain data: `{"kind": "top_k", "k": 3}`. Errors: ValueError for one that METRICS does not hold."""
+    """Convert a built-in metric to a JSON object such as `{"kind": "top_k", "k": 3}`.
+
+    Raises:
+        ValueError: If the metric's class is not in `METRICS`.
+    """
     for kind, build in METRICS.items():
         if build is type(metric):
             return {"kind": kind, **vars(metric)}
-    raise InvalidValueError(f"{metric} cannot be written as data: its class is not in METRICS ({', '.join(METRICS)}).")
+    raise InvalidValueError(f"{metric} cannot be serialized: its class is not in METRICS ({', '.join(METRICS)}).")
 
 
 def decode_metric(data: str | Mapping[str, Any]) -> Metric:
-    """The metric of a name in METRICS, or of a table with that name as "kind" and its arguments.
+    """Build a metric from its name or from the output of `encode_metric`.
 
-    Errors: ValueError for unknown names, with the nearest known one, and for arguments the metric refuses.
+    Raises:
+        ValueError: If the name is unknown or an argument is invalid.
     """
-    table = {"kind": data} if isinstance(data, str) else dict(data)
-    kind = table.pop("kind", None)
+    arguments = {"kind": data} if isinstance(data, str) else dict(data)
+    kind = arguments.pop("kind", None)
     if kind not in METRICS:
-        close = difflib.get_close_matches(str(kind), METRICS, n=1)
-        hint = f"Did you mean {close[0]!r}?" if close else f"Known: {', '.join(METRICS)}."
-        raise InvalidValueError(f"There is no metric {kind!r}. {hint}")
+        raise InvalidValueError(f"There is no metric {kind!r}. {suggest(str(kind), METRICS, noun='metrics')}")
     try:
-        return METRICS[kind](**table)
+        return METRICS[kind](**arguments)
     except TypeError as e:
         raise InvalidValueError(f"metric {kind!r}: {e}") from e
 
 
 def default_metrics(loss: Loss) -> tuple[Metric, ...]:
-    """Accuracy where the loss links outputs to probabilities of classes, else MSE and MAE; none if none fits."""
+    """Choose the default metrics for a loss.
+
+    Returns:
+        Accuracy for classification, MSE and MAE for regression, and no metrics if the loss does not compare predictions
+            with targets.
+    """
     if not loss.comparable:
         return ()
-    return (Accuracy(),) if _probabilities(loss) else (MeanSquaredError(), MeanAbsoluteError())
+    return (Accuracy(),) if _predicts_probabilities(loss) else (MeanSquaredError(), MeanAbsoluteError())
 
 
 @dataclass(frozen=True)
 class MetricSet:
-    """The loss and some metrics over one flat float64 vector [loss sum, weight, rows | sums of each metric].
+    """Accumulates a loss and metrics in one float64 vector [loss sum, weight, rows | sums of each metric].
 
-    Vectors of shards and batches are added; only `results` divides. Rows whose label is the loss's `ignore_index`
-    count in `rows` and nowhere else. Where a loss takes several yes-or-no labels a row, metrics of classes count each
-    as a row of its own. Errors: ValueError for two metrics of one name or one that does not go with the loss.
+    Vectors from different batches and workers can be added. Rows labelled with the loss's `ignore_index` contribute
+    only to the row count. With a multi-label loss, classification metrics treat each label as a separate row.
+
+    Args:
+        loss: The model's loss.
+        metrics: Metrics with distinct names.
+        out_shape: Shape of the network's output for one row.
+
+    Raises:
+        ValueError: If two metrics share a name, or a metric is incompatible with the loss.
     """
 
     loss: Loss
@@ -97,36 +114,41 @@ class MetricSet:
             raise InvalidValueError(f"Metrics must differ in name; got {', '.join(self.names)}.")
         if self.metrics and not self.loss.comparable:
             raise InvalidValueError(
-                f"No metric goes with {type(self.loss).__name__}, which compares no targets with predictions."
+                f"{type(self.loss).__name__} supports no metrics: its outputs are not predictions of the targets."
             )
         for metric in self.metrics:
-            fits = _probabilities(self.loss) if metric.target == "classes" else self.loss.target == "values"
+            fits = _predicts_probabilities(self.loss) if metric.target == "classes" else self.loss.target == "values"
             if not fits:
                 kind = "probabilities of classes" if metric.target == "classes" else "values"
                 raise InvalidValueError(
-                    f"{metric.name} compares {kind}, which {type(_told(self.loss)).__name__} does not predict. "
-                    f"Take {' and '.join(m.name for m in default_metrics(self.loss))}, or others of their kind."
+                    f"{metric.name} compares {kind}, which {type(_unwrap_loss(self.loss)).__name__} does not predict. "
+                    f"Use a metric such as {' or '.join(m.name for m in default_metrics(self.loss))}."
                 )
-            metric.size(self._shape(metric))
+            metric.size(self._get_prediction_shape(metric))
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Names of the figures in `results`."""
+        """The keys of `results`: "loss", then the name of each metric."""
         return ("loss", *(m.name for m in self.metrics))
 
     @property
     def size(self) -> int:
-        """Length of the vector."""
+        """Length of the accumulator vector."""
         return self._ends[-1]
 
     def zeros(self) -> Array:
-        """The sums of no rows (size,)."""
+        """Create an empty accumulator (size,)."""
         return np.zeros(self.size)
 
     def update(self, acc: Array, z: Array, y: Array, w: Array | None, known: tuple[float, float] | None = None) -> None:
-        """Add the sums of a batch into acc, in place: outputs z (N, *out_shape), targets y, weights w (N,) or None.
+        """Add a batch to an accumulator, in place.
 
-        `known` is the loss's (loss_sum, weight_sum) of these rows where the caller has it already.
+        Args:
+            acc: Accumulator (size,).
+            z: Network outputs (N, *out_shape).
+            y: Targets.
+            w: Sample weights (N,), or None.
+            known: The batch's loss sum and weight sum, if already computed.
         """
         if len(z) == 0:
             return
@@ -139,61 +161,89 @@ class MetricSet:
             z, y, weights = z[kept], y[kept], weights[kept]
         if self.loss.target == "classes":
             y = y.astype(np.int64, copy=False)
-        pred = self.loss.link(z)
-        for metric, sums in self._views(acc):
-            if self._separates(metric):
+        pred = self.loss.link(z.astype(np.float64) if self._needs_float64 else z)
+        for metric, sums in self._split_accumulator(acc):
+            if self._is_multilabel(metric):
                 labels = (y.reshape(-1) > 0.5).astype(np.int64)
-                each = np.repeat(weights, math.prod(pred.shape[1:]))
-                metric.update(sums, pred.reshape(-1, 1), pred.reshape(-1, 1), labels, each)
+                label_weights = np.repeat(weights, math.prod(pred.shape[1:]))
+                metric.update(sums, pred.reshape(-1, 1), pred.reshape(-1, 1), labels, label_weights)
+            elif isinstance(metric, R2) and self.r2_offset is not None:
+                offset = self.r2_offset.reshape(pred.shape[1:])
+                metric.update(sums, z, pred - offset, y.reshape(pred.shape) - offset, weights)
             else:
                 metric.update(sums, z, pred, y, weights)
 
+    @cached_property
+    def r2_offset(self) -> Array | None:
+        """The target mean that is subtracted before accumulating R2, or None if centering is unnecessary.
+
+        R2 is shift-invariant, but its variance E[y^2] - E[y]^2 cancels for targets such as timestamps.
+        """
+        loss: object = self.loss
+        while loss is not None and not isinstance(loss, Standardized):
+            loss = getattr(loss, "loss", None)
+        if not isinstance(loss, Standardized) or R2() not in self.metrics:
+            return None
+        mean = np.array(loss.mean)
+        return mean if (np.abs(mean) > MAX_UNCENTERED_MEAN * np.array(loss.std)).any() else None
+
+    @cached_property
+    def _needs_float64(self) -> bool:
+        """Whether a metric takes log(1 - p) of a sigmoid output, which float32 rounds to log(0)."""
+        return any(
+            isinstance(metric, LogLoss | AUC) and self._get_prediction_shape(metric) == (1,) for metric in self.metrics
+        )
+
     @property
     def by_ranks(self) -> bool:
-        """Whether `update_ranks` can stand in for `update`."""
+        """Whether every metric needs only the true class's rank, so that `update_ranks` can be used."""
         return all(isinstance(metric, RankMetric) for metric in self.metrics)
 
     def update_ranks(self, acc: Array, loss: float, weight: float, ranks: Array, w: Array) -> None:
-        """As `update`, where nobody has all outputs: the loss's sums, and what a `RankMetric` takes."""
+        """Add a batch to `acc` from its loss sums and true-class ranks, for outputs sharded across workers."""
         acc[:3] += loss, weight, len(ranks)
-        for metric, sums in self._views(acc):
+        for metric, sums in self._split_accumulator(acc):
             assert isinstance(metric, RankMetric)
             metric.update_ranks(sums, ranks, w)
 
     def results(self, acc: Array) -> dict[str, Any]:
-        """Name -> figure (a float, or lists for a confusion matrix). Sums without weight give no figures: {}."""
+        """Compute the loss and metrics from an accumulator.
+
+        Returns:
+            Values by name: floats, or nested lists for a confusion matrix. The dict is empty if the total weight is 0.
+        """
         if acc[1] == 0:
             return {}
         return {"loss": float(self.loss.unit * acc[0] / acc[1])} | {
-            m.name: m.result(sums) for m, sums in self._views(acc)
+            m.name: m.result(sums) for m, sums in self._split_accumulator(acc)
         }
 
     def tells(self, acc: Array) -> bool:
-        """Whether the sums can tell a good model from a bad one by each metric."""
-        return bool(acc[1]) and all(metric.tells(sums) for metric, sums in self._views(acc))
+        """Return whether the accumulated rows have a nonzero weight and every metric is informative for them."""
+        return bool(acc[1]) and all(metric.tells(sums) for metric, sums in self._split_accumulator(acc))
 
     @cached_property
     def _ends(self) -> list[int]:
-        """Where the loss's and each metric's part of the vector ends."""
-        return list(itertools.accumulate((m.size(self._shape(m)) for m in self.metrics), initial=3))
+        """End offsets of the loss sums and of each metric's sums in the accumulator."""
+        return list(itertools.accumulate((m.size(self._get_prediction_shape(m)) for m in self.metrics), initial=3))
 
-    def _separates(self, metric: Metric) -> bool:
-        """Whether each entry of the outputs is a yes-or-no label of its own to this metric."""
+    def _is_multilabel(self, metric: Metric) -> bool:
+        """Return whether the metric treats each output as a separate binary label."""
         return metric.target == "classes" and self.loss.target == "values"
 
-    def _shape(self, metric: Metric) -> Shape:
-        return (1,) if self._separates(metric) else self.loss.predicted(self.out_shape)
+    def _get_prediction_shape(self, metric: Metric) -> Shape:
+        return (1,) if self._is_multilabel(metric) else self.loss.predicted(self.out_shape)
 
-    def _views(self, acc: Array) -> Iterator[tuple[Metric, Array]]:
+    def _split_accumulator(self, acc: Array) -> Iterator[tuple[Metric, Array]]:
         for metric, start, stop in zip(self.metrics, self._ends[:-1], self._ends[1:], strict=True):
             yield metric, acc[start:stop]
 
 
-def _probabilities(loss: Loss) -> bool:
+def _predicts_probabilities(loss: Loss) -> bool:
     return loss.target == "classes" or loss.from_logits
 
 
-def _told(loss: Loss) -> Loss:
-    """The loss that the user has named, where a network has put another one around it."""
+def _unwrap_loss(loss: Loss) -> Loss:
+    """Return the user's loss, without ensemble or standardization wrappers."""
     inner = getattr(loss, "loss", None)
-    return _told(inner) if isinstance(inner, Loss) else loss
+    return _unwrap_loss(inner) if isinstance(inner, Loss) else loss

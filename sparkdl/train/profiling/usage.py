@@ -1,8 +1,9 @@
-"""What the workers of a fit spend, as far as the driver knows while they train: seconds, processor, memory, bytes."""
+"""Time, CPU, memory and network usage that workers report to the driver."""
 
 from __future__ import annotations
 
 import functools
+import logging
 import os
 import socket
 import time
@@ -12,15 +13,23 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.compiled import KernelStatus
 
-__all__ = ["Usage", "WorkerTable", "place_of_process"]
+__all__ = ["Usage", "WorkerTable", "describe_process"]
+
+log = logging.getLogger(__name__)
 
 
 class Usage(NamedTuple):
-    """What a worker has spent, and the memory that its process takes.
+    """The resource usage of one worker.
 
-    data_s: reading and preparing rows. compute_s: all else that it does. exposed_s: on other workers, be it messages or
-    waiting. cpu_s: time of all processors that its process has used. sent_bytes: to other hosts.
+    Attributes:
+        data_s: Seconds spent reading and preprocessing rows.
+        compute_s: Seconds spent on other local work.
+        exposed_s: Seconds spent communicating or waiting that did not overlap with computation.
+        cpu_s: CPU time of the process, over all cores.
+        sent_bytes: Bytes sent to other hosts.
+        memory_bytes: Resident memory of the process.
     """
 
     data_s: float = 0.0
@@ -32,29 +41,39 @@ class Usage(NamedTuple):
 
     @classmethod
     def of_process(cls, data_s: float, compute_s: float, exposed_s: float = 0.0, sent_bytes: float = 0.0) -> Usage:
-        """With what this process has used of the processor since it began, and the memory that it takes."""
-        return cls(data_s, compute_s, exposed_s, time.process_time(), sent_bytes, _memory_bytes())
+        """Create a usage record with this process's total CPU time and current resident memory."""
+        return cls(data_s, compute_s, exposed_s, time.process_time(), sent_bytes, _get_rss_bytes())
 
 
 class WorkerTable:
-    """The `Usage` of each worker since the workers were started, by rank.
+    """Cumulative resource usage by rank. It is replaced whenever the workers restart.
 
-    spent: (P, fields of Usage). places: host and process, as far as they are known. heard: when each last reported, on
-    `time.monotonic`, on which they `began`. Where workers are started again, a new table begins.
+    Attributes:
+        began: `time.monotonic` value at which the workers started.
+        places: Host and process ID of each worker, or "" if unknown.
+        spent: Usage values (workers, fields of `Usage`).
+        heard: `time.monotonic` value of each worker's last report.
     """
 
     def __init__(self, size: int, began: float | None = None) -> None:
         self.began = time.monotonic() if began is None else began
         self.places = [""] * size
+        self.kernels: list[KernelStatus | None] = [None] * size  # None until the rank has reported
         self.spent: Array = np.zeros((size, len(Usage._fields)))
         self.heard: Array = np.zeros(size)
 
     def note(self, rank: int, usage: Usage) -> None:
-        """Take over what a worker has spent so far."""
+        """Record a worker's cumulative usage."""
         self.spent[rank], self.heard[rank] = usage, time.monotonic()
 
+    def record_kernels(self, rank: int, status: KernelStatus) -> None:
+        """Record whether a rank uses compiled kernels. Warn once for each cause that forces ranks to use NumPy."""
+        if status.problem and not any(other and other.problem == status.problem for other in self.kernels):
+            log.warning("Rank %d (%s) uses the slower NumPy kernels: %s", rank, self.places[rank], status.problem)
+        self.kernels[rank] = status
+
     def add_job(self, shares: Mapping[int, tuple[str, Usage]], seconds: float) -> None:
-        """Add what the parts of a job of the driver took, by rank, with their places. seconds: of the whole job."""
+        """Add each rank's (location, usage) from one driver-launched job that took `seconds`."""
         now = time.monotonic()
         for rank, (place, usage) in shares.items():
             self.places[rank], self.heard[rank] = place, now
@@ -63,21 +82,21 @@ class WorkerTable:
             self.spent[rank, -1] = usage.memory_bytes
 
 
-_host = functools.cache(socket.gethostname)
+_get_hostname = functools.cache(socket.gethostname)
 
 
-def place_of_process() -> str:
-    """The name of this host and the number of this process."""
-    return f"{_host()}, process {os.getpid()}"
+def describe_process() -> str:
+    """Return the host name and process ID as text."""
+    return f"{_get_hostname()}, process {os.getpid()}"
 
 
-def _memory_bytes() -> float:
-    """What this process holds in memory; 0 where the system does not tell. It is looked up once a second."""
-    return _memory_at(os.getpid(), int(time.monotonic()))
+def _get_rss_bytes() -> float:
+    """Return the resident memory of this process, or 0 if unavailable. The value is cached for a second."""
+    return _read_rss_bytes(os.getpid(), int(time.monotonic()))
 
 
 @functools.lru_cache(maxsize=1)
-def _memory_at(process: int, second: int) -> float:
+def _read_rss_bytes(process: int, second: int) -> float:
     try:
         with open("/proc/self/statm", "rb") as f:
             return float(f.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")

@@ -1,8 +1,7 @@
-"""Memory that a training process keeps between steps.
+"""Tuning glibc's allocator to reuse memory between training steps.
 
-A step asks for the same large arrays as the one before. As glibc's allocator comes set up, it hands much of what is
-freed back to the system, and the next step pays for fresh pages: a tenth to a fifth of the time of a small
-convolutional net. While a process trains, it keeps them.
+Every step allocates the same large arrays. By default glibc returns much of the freed memory to the operating system,
+and the resulting page faults take 10 to 20 % of the step time of a small convolutional network.
 """
 
 from __future__ import annotations
@@ -13,20 +12,20 @@ from typing import Any
 
 __all__ = ["USUAL", "hold", "release"]
 
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # of glibc's malloc.h
-LARGEST_IN_HEAP = 32 << 20  # what glibc takes at most: a larger array is mapped, and unmapped when freed
-HELD, USUAL = (1 << 31) - 1, 64 << 20  # bytes free at the heap's end from which on they are given back
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # from glibc's malloc.h
+LARGEST_IN_HEAP = 32 << 20  # glibc's maximum; larger arrays are mapped separately and unmapped when freed
+TRAINING_TRIM_BYTES, USUAL = (1 << 31) - 1, 64 << 20  # trim thresholds in bytes, during and outside training
 
 
-def hold(most: int = HELD) -> None:
-    """From now on, keep what is freed, at most so many bytes. Does nothing where the C library is not glibc."""
+def hold(most: int = TRAINING_TRIM_BYTES) -> None:
+    """Make the allocator retain up to `most` bytes of freed memory. This has no effect without glibc."""
     if (libc := _glibc()) is not None:
         libc.mallopt(M_MMAP_THRESHOLD, LARGEST_IN_HEAP)
         libc.mallopt(M_TRIM_THRESHOLD, most)
 
 
 def release() -> None:
-    """Give back what is free, and from now on what will be."""
+    """Return freed memory to the operating system and restore the normal trim threshold."""
     if (libc := _glibc()) is not None:
         libc.mallopt(M_TRIM_THRESHOLD, USUAL)
         libc.malloc_trim(0)

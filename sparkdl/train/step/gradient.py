@@ -1,9 +1,8 @@
-"""What a worker computes over its shard: gradient sums of one update, metric sums of an evaluation."""
+"""Computing gradient sums and validation metrics over one worker's shard."""
 
 from __future__ import annotations
 
 import math
-import os
 import threading
 import time
 from collections import OrderedDict
@@ -18,27 +17,31 @@ from sparkdl._typing import Array
 from sparkdl.data import Handle, ShardReader, augment
 from sparkdl.nn import Ctx, Exchange
 from sparkdl.nn.model import Objective
+from sparkdl.resources import available_cpus
 from sparkdl.train.config import Task
 from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.sparse.working_set import WorkingSet
-from sparkdl.train.step import allocator as memory
-from sparkdl.train.step.mixup import Mixture, mixture
+from sparkdl.train.step import allocator
+from sparkdl.train.step.mixup import Mixture, draw_mixture
 from sparkdl.train.step.partial_result import Part
 from sparkdl.train.step.threads import Threads, cores
 from sparkdl.train.step.vector import StepVector
 
 __all__ = ["DROPOUT", "PartRows", "ShardWorker", "Share", "open_worker"]
 
-_Batch = tuple[Array, Array, Array | None, Objective | None]  # x, y, w, and the loss where it is not the model's own
-DROPOUT = 1  # purpose of a generator in (seed, purpose, epoch, step, shard)
-WARM_S, SAMPLE_S = 1.0, 5.0  # until the first update that is timed by layer for those who watch, and to the next
-MAX_OPEN = 2 * max(4, os.cpu_count() or 1)  # shards one process keeps mapped: of two fits with a thread for each core
+_Batch = tuple[Array, Array, Array | None, Objective | None]  # x, y, w and an optional replacement loss
+DROPOUT = 1  # random stream ID in the seed tuple (seed, stream, epoch, step, shard)
+PROFILE_DELAY_S, PROFILE_INTERVAL_S = 1.0, 5.0  # when updates are profiled for the dashboard
+MAX_OPEN = 2 * max(4, available_cpus())  # enough for two fits with one shard per core
 
 
 class PartRows:
-    """Which rows of one part of the data each update takes. Any worker finds the same, whoever reads them.
+    """Maps each update to the rows that it uses from one shard. Every worker computes the same mapping.
 
-    among: the places of those that count; all by default.
+    Args:
+        task: Description of the fit.
+        part: Index of the shard.
+        among: Range of the shard's training rows to use. Defaults to all.
     """
 
     def __init__(self, task: Task, part: int, among: slice = slice(None)) -> None:
@@ -48,23 +51,23 @@ class PartRows:
         self._batches: Sequence[Array] = ()
 
     def of(self, epoch: int, step: int) -> Sequence[Array]:
-        """For each minibatch of update `step` the places (N,) of its rows in the part."""
+        """Return the row indices (N,) within the shard for each minibatch of update `step`."""
         task = self._task
         if epoch != self._epoch:
-            found = task.plan.batches(self.offset + self.start, self.offset + self.stop, epoch)
-            self._batches = [self.start + index for index in found]
+            batches = task.plan.batches(self.offset + self.start, self.offset + self.stop, epoch)
+            self._batches = [self.start + index for index in batches]
             self._epoch = epoch
         k = task.training.accumulate
         return self._batches[step * k : min((step + 1) * k, task.plan.steps)]
 
     def mixture(self, index: Array, epoch: int) -> Mixture | None:
-        """How these rows are mixed in the epoch; None without mixup."""
+        """Draw the mixup coefficients of the rows `index` for an epoch, or return None if mixup is off."""
         alpha, seed = self._task.training.mixup, self._task.training.seed
-        return None if alpha is None else mixture(alpha, seed, epoch, self.offset + index)
+        return None if alpha is None else draw_mixture(alpha, seed, epoch, self.offset + index)
 
 
 class Share(NamedTuple):
-    """The rows of a shard that a worker computes over, by their places. Its number seeds what it draws."""
+    """The ranges of a shard's rows assigned to a real or virtual worker. `number` seeds its dropout masks."""
 
     number: int
     train: slice = slice(None)
@@ -72,36 +75,42 @@ class Share(NamedTuple):
 
 
 class ShardWorker:
-    """One shard, or the share of it that is given, with what computing over it reuses from step to step.
+    """Computes gradients and metrics over one shard, reusing threads and buffers between steps.
 
-    Modes that communicate within a step set `exchange`, which the layers get. Its `ready` is called for the last
-    minibatch of an update only: until then more is to be added.
+    Strategies that communicate during a pass set the `exchange` attribute. With gradient accumulation, its `ready` hook
+    is called only for the last minibatch of an update.
+
+    Args:
+        task: Description of the fit.
+        reader: Reader of the shard.
+        share: Row ranges of a virtual worker. Defaults to the whole shard.
     """
 
     def __init__(self, task: Task, reader: ShardReader, share: Share | None = None) -> None:
         self.task, self.reader = task, reader
         self.share = share or Share(reader.handle.part)
         self.rows = PartRows(task, reader.handle.part, self.share.train)
-        self._targets: Array | None = None  # a teacher's predictions, (rows, ...), NaN where nobody has asked for them
+        self._targets: Array | None = None  # cached teacher predictions (rows, ...); NaN until computed
         self.exchange = Exchange()
         self.threads = Threads(cores() if share is None else 1)
-        self._sample_at = math.inf if self.share.number else time.perf_counter() + WARM_S
-        self._ahead: Sequence[_Batch] = ()  # what `read_ahead` has read, and how long that took
-        self._ahead_s = 0.0
-        memory.hold()
+        self._next_profile_at = math.inf if self.share.number else time.perf_counter() + PROFILE_DELAY_S
+        self._prefetched: Sequence[_Batch] = ()  # set by `read_ahead`
+        self._prefetch_s = 0.0
+        allocator.hold()
 
     def read_ahead(self, epoch: int, step: int) -> WorkingSet | None:
-        """Reads the rows of an update, and returns what they need of the model; None where that is all of it.
+        """Prefetch an update's minibatches to find the sparse embedding rows that they use.
 
-        The rows wait for `gradient`, which gets the working set, or one that has more.
+        Returns:
+            The working set to pass to `gradient`, possibly enlarged, or None if the model is updated densely.
         """
         if self.task.tables is None:
             return None
         started = time.perf_counter()
-        self._ahead = [self.batch(index, epoch) for index in self.rows.of(epoch, step)]
-        found = WorkingSet.of(self.task.model, self.task.tables, [x for x, *_ in self._ahead])
-        self._ahead_s = time.perf_counter() - started
-        return found
+        self._prefetched = [self.batch(index, epoch) for index in self.rows.of(epoch, step)]
+        working = WorkingSet.of(self.task.model, self.task.tables, [x for x, *_ in self._prefetched])
+        self._prefetch_s = time.perf_counter() - started
+        return working
 
     def gradient(
         self,
@@ -111,27 +120,35 @@ class ShardWorker:
         out: StepVector | None = None,
         working: WorkingSet | None = None,
     ) -> Part:
-        """The sums of update `step` of `epoch` over this shard's rows of it, in `out` if given; zeros without rows.
+        """Compute this shard's gradient and metric sums for one update.
 
-        working: what `read_ahead` has found for the same update; params and sums are then those of its model.
+        Args:
+            params: Flat parameters of the model, or of the working set if one is given.
+            epoch: Epoch index.
+            step: Index of the update within the epoch.
+            out: Buffer to write the sums to.
+            working: The working set from `read_ahead` for this update.
+
+        Returns:
+            The sums, which are zero if the update uses no rows of this shard.
         """
-        begun, task, profile = time.perf_counter(), self.task, self.profile()
-        model, ahead = (task.model, None) if working is None else (working.model, iter(self._ahead))
+        step_started, task, profile = time.perf_counter(), self.task, self.profile()
+        model, prefetched = (task.model, None) if working is None else (working.model, iter(self._prefetched))
         vec = out or StepVector.empty(model.layout, params.dtype)
         grad = vec.sums
         acc = task.metrics.zeros()
         ctx = replace(self.context(epoch, step, profile), exchange=replace(self.exchange, ready=None))
-        loss, weight, rows, data_s = 0.0, 0.0, 0, 0.0 if working is None else self._ahead_s
+        loss, weight, rows, data_s = 0.0, 0.0, 0, 0.0 if working is None else self._prefetch_s
         minibatches = self.rows.of(epoch, step)
         if not minibatches:
             grad[:] = 0
-        with np.errstate(all="ignore"):  # what is not finite is judged once, after the reduction
+        with np.errstate(all="ignore"):  # non-finite values are detected after the reduction
             for i, index in enumerate(minibatches, 1):
                 if i == len(minibatches):
                     ctx = replace(ctx, exchange=self.exchange)
                 started = time.perf_counter()
                 with ctx.span("data"):
-                    x, y, w, objective = self.batch(index, epoch) if ahead is None else next(ahead)
+                    x, y, w, objective = self.batch(index, epoch) if prefetched is None else next(prefetched)
                     x = x if working is None else working.samples(x)
                 data_s += time.perf_counter() - started
                 with ctx.span("compute"):
@@ -140,30 +157,35 @@ class ShardWorker:
                     task.metrics.update(acc, z, y, w, known=(sums.loss, sums.weight))
                 loss, weight, rows = loss + sums.loss, weight + sums.weight, rows + sums.rows
         vec.set_figures(loss, weight, rows)
-        rows_of = None if working is None else working.rows
-        return Part(vec.values, acc, data_s, profile, time.perf_counter() - begun, rows=rows_of)
+        embedding_rows = None if working is None else working.rows
+        return Part(vec.values, acc, data_s, profile, time.perf_counter() - step_started, rows=embedding_rows)
 
     def profile(self) -> Profile | None:
-        """Where an update that begins now is timed: always where the settings ask for it, else now and then."""
+        """Return a new profile if profiling is enabled or a periodic sample is due, otherwise None."""
         now = time.perf_counter()
-        if now >= self._sample_at:
-            self._sample_at = now + SAMPLE_S
+        if now >= self._next_profile_at:
+            self._next_profile_at = now + PROFILE_INTERVAL_S
         elif not self.task.training.profile:
             return None
         return Profile()
 
     def context(self, epoch: int, step: int, profile: Profile | None) -> Ctx:
-        """What an update's passes need, with random numbers of this worker's own."""
+        """Create the layer context of a training step, with a random generator specific to this worker."""
         rng = np.random.default_rng((self.task.training.seed, DROPOUT, epoch, step, self.share.number))
         return Ctx(train=True, rng=rng, clock=profile)
 
     def sums(self, params: Array, epoch: int, step: int) -> Part:
-        """As `gradient`; of large tables over those rows alone that the update needs."""
+        """Compute one update's sums like `gradient`, restricted to the sparse embedding rows that it uses."""
         working = self.read_ahead(epoch, step)
         return self.gradient(params if working is None else working.take(params), epoch, step, working=working)
 
     def evaluate(self, params: Array, outputs: Callable[[Array], Array] | None = None) -> Part:
-        """Metric sums over this shard's validation rows. outputs: of samples, where params are not those of all."""
+        """Compute the metric sums over this shard's validation rows.
+
+        Args:
+            params: Flat parameter vector.
+            outputs: Replacement forward pass, for workers that hold only part of the model.
+        """
         metrics, model = self.task.metrics, self.task.model
         acc = metrics.zeros()
         outputs = outputs or partial(self.threads.outputs, model, params)
@@ -173,28 +195,28 @@ class ShardWorker:
         return Part(np.zeros(0, params.dtype), acc)
 
     def close(self) -> None:
-        """Release the shard."""
+        """Stop the threads and close the shard."""
         self.threads.close()
         self.reader.close()
 
     def batch(self, index: Array, epoch: int) -> _Batch:
-        """Returns x, y and w of training rows as this epoch has them, and the loss where it is not the model's own."""
-        x, y, w = self.reader.train_batch(index, self._augmented(index, epoch))
+        """Read and augment training rows. Return x, y, w and the mixup or distillation loss, if any."""
+        x, y, w = self.reader.train_batch(index, self._build_augmenter(index, epoch))
         mixed = self.rows.mixture(index, epoch)
         if mixed is not None:
             return mixed.inputs(x), y, w, partial(mixed.loss, self.task.model.loss)
-        return x, y, w, self._taught(x, index)
+        return x, y, w, self._build_distillation_loss(x, index)
 
-    def _augmented(self, index: Array, epoch: int) -> Callable[[Array], Array] | None:
-        """What changes the images of these rows in this epoch; None where nothing does."""
+    def _build_augmenter(self, index: Array, epoch: int) -> Callable[[Array], Array] | None:
+        """Return the function that augments these rows in this epoch, or None without augmentation."""
         steps, seed = self.task.training.augment, self.task.training.seed
         if not steps:
             return None
         rows = self.rows.offset + index
         return lambda x: augment(steps, x, rows, seed, epoch)
 
-    def _taught(self, x: Array, index: Array) -> Objective | None:
-        """With a teacher, the loss on its predictions for these rows; it is asked once for each row as it is stored."""
+    def _build_distillation_loss(self, x: Array, index: Array) -> Objective | None:
+        """Return the batch's distillation loss, or None. Teacher predictions for unaugmented rows are cached."""
         teacher = self.task.teacher
         if teacher is None:
             return None
@@ -203,13 +225,13 @@ class ShardWorker:
         else:
             if self._targets is None:
                 shape = teacher.model.loss.predicted(teacher.model.out_shape)
-                exact = np.float64 if teacher.model.loss.target == "values" else x.dtype
-                self._targets = np.full((self.rows.stop - self.rows.start, *shape), np.nan, exact)
-            place = index - self.rows.start
-            new = np.isnan(self._targets[place]).reshape(len(place), -1).any(axis=1)
-            if new.any():
-                self._targets[place[new]] = teacher.targets(x[new])
-            targets = self._targets[place]
+                dtype = np.float64 if teacher.model.loss.target == "values" else x.dtype
+                self._targets = np.full((self.rows.stop - self.rows.start, *shape), np.nan, dtype)
+            positions = index - self.rows.start
+            uncached = np.isnan(self._targets[positions]).reshape(len(positions), -1).any(axis=1)
+            if uncached.any():
+                self._targets[positions[uncached]] = teacher.targets(x[uncached])
+            targets = self._targets[positions]
         return partial(teacher.loss, self.task.model.loss, targets)
 
 
@@ -218,9 +240,11 @@ _lock = threading.Lock()
 
 
 def open_worker(task: Task, handle: Handle) -> ShardWorker:
-    """The process's worker for this fit and shard, kept between the jobs that a process serves.
+    """Return a `ShardWorker` from a per-process LRU cache, so that consecutive Spark jobs reuse it.
 
-    The cache is bounded: the least recently used shard is released, whichever fit it belongs to.
+    Args:
+        task: Description of the fit.
+        handle: Location of the shard.
     """
     key = (task.fit_id, handle.part)
     with _lock:
@@ -229,5 +253,5 @@ def open_worker(task: Task, handle: Handle) -> ShardWorker:
             worker = ShardWorker(task, ShardReader(handle, task.info))
         _open[key] = worker
         while len(_open) > MAX_OPEN:
-            _open.popitem(last=False)  # its map is released with its last reference
+            _open.popitem(last=False)  # the shard is unmapped once it is no longer referenced
         return worker

@@ -1,4 +1,4 @@
-"""Training on mixtures of two rows (Zhang et al. 2018)."""
+"""Mixup: training on convex combinations of pairs of rows (Zhang et al. 2018)."""
 
 from __future__ import annotations
 
@@ -9,41 +9,41 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.nn import Loss
 
-__all__ = ["Mixture", "mixture"]
+__all__ = ["Mixture", "draw_mixture"]
 
-MIXUP = 4  # purpose of a generator in (seed, purpose, epoch, row)
+MIXUP = 4  # random stream ID in the seed tuple (seed, stream, epoch, row)
 
 
 @dataclass(frozen=True)
 class Mixture:
-    """Row i of a minibatch is the share `share[i]` of itself and the rest of row `partner[i]`."""
+    """Mixup coefficients of a minibatch: row i becomes share[i] x[i] + (1 - share[i]) x[partner[i]]."""
 
     share: Array
     partner: Array
 
     def inputs(self, x: Array) -> Array:
-        """x (N, ...), mixed."""
+        """Mix each row of x (N, ...) with its partner."""
         share = self.share.astype(x.dtype).reshape(-1, *[1] * (x.ndim - 1))
         mixed: Array = share * x + (1 - share) * x[self.partner]
         return mixed
 
     def loss(self, loss: Loss, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
-        """share l(z, y) + (1 - share) l(z, y of the partner), each with its row's weight; as the loss returns it."""
+        """Return the loss sum, weight sum and gradient of share l(z, y) + (1 - share) l(z, y[partner])."""
         w = np.ones(len(z)) if w is None else w
         own, own_weight, dz = loss(z, y, w * self.share)
         other, other_weight, dz_other = loss(z, y[self.partner], w[self.partner] * (1 - self.share))
         return own + other, own_weight + other_weight, dz + dz_other
 
 
-def mixture(alpha: float, seed: int, epoch: int, rows: Array) -> Mixture:
-    """Shares from Beta(alpha, alpha), each row's from its own generator, and partners among these rows (N,)."""
-    drawn = [_draw(alpha, np.random.default_rng((seed, MIXUP, epoch, row))) for row in rows.tolist()]
-    share, place = np.array(drawn, np.float64).reshape(len(rows), 2).T
-    by_place = np.argsort(place, kind="stable")
+def draw_mixture(alpha: float, seed: int, epoch: int, rows: Array) -> Mixture:
+    """Draw a Beta(alpha, alpha) coefficient and a partner for each of `rows` (N,), seeded by global row index."""
+    drawn = [_draw_share_and_key(alpha, np.random.default_rng((seed, MIXUP, epoch, row))) for row in rows.tolist()]
+    share, sort_key = np.array(drawn, np.float64).reshape(len(rows), 2).T
+    order = np.argsort(sort_key, kind="stable")
     partner = np.empty(len(rows), np.intp)
-    partner[by_place] = np.roll(by_place, 1)
+    partner[order] = np.roll(order, 1)
     return Mixture(share, partner)
 
 
-def _draw(alpha: float, rng: np.random.Generator) -> tuple[float, float]:
+def _draw_share_and_key(alpha: float, rng: np.random.Generator) -> tuple[float, float]:
     return rng.beta(alpha, alpha), rng.random()

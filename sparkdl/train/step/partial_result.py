@@ -1,4 +1,4 @@
-"""What one shard contributes to an update or an evaluation, and how contributions add up."""
+"""Per-shard results of an update or evaluation, and their reduction."""
 
 from __future__ import annotations
 
@@ -9,21 +9,27 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.compiled import KernelStatus, kernel_status
 from sparkdl.train.deterministic.tree_sum import TreeSum
 from sparkdl.train.profiling.profile import Profile
-from sparkdl.train.profiling.usage import Usage, place_of_process
+from sparkdl.train.profiling.usage import Usage, describe_process
 
 __all__ = ["Part"]
 
 
 class Part(NamedTuple):
-    """One shard's contribution, or the sum of several.
+    """The gradient and metric sums of one shard, or of several shards added together.
 
-    `vec` are the values of a `StepVector`, or empty for an evaluation; `metrics` are the float64 sums of a MetricSet;
-    `data_s` is the time that reading took, `work_s` that of all. `profile` splits it up: always where the settings ask
-    for one, else now and then on the first shard. `usage` has, by shard, the worker's place and what it has spent,
-    where `measured` was asked for it. Of virtual workers, `virtual` has the terms (vec, metrics) until `total`. `rows`
-    are those of large tables that `vec` is about, where it is not about all (see `WorkingSet`).
+    Attributes:
+        vec: Values of a `StepVector`; empty for an evaluation.
+        metrics: Float64 sums of a `MetricSet`.
+        data_s: Seconds spent reading data.
+        profile: Detailed timings, if the step was profiled.
+        work_s: Total seconds spent.
+        usage: Worker location and resource usage by shard, set by `measured`.
+        virtual: Partial sums of virtual workers, which `total` turns into `vec` and `metrics`.
+        rows: The sparse embedding rows that `vec` covers (see `WorkingSet`), or None for all.
+        kernels: Whether each shard's worker used compiled kernels, set by `measured`.
     """
 
     vec: Array
@@ -34,9 +40,10 @@ class Part(NamedTuple):
     usage: Mapping[int, tuple[str, Usage]] = {}
     virtual: TreeSum | None = None
     rows: Array | None = None
+    kernels: Mapping[int, KernelStatus] = {}
 
     def plus(self, other: Part) -> Part:
-        """The sum of both; this one's arrays are changed in place."""
+        """Add `other` to this result's arrays in place, and return the combined result."""
         np.add(self.vec, other.vec, out=self.vec)
         np.add(self.metrics, other.metrics, out=self.metrics)
         if self.virtual is not None and other.virtual is not None:
@@ -45,10 +52,11 @@ class Part(NamedTuple):
         if self.profile is not None and other.profile is not None:
             self.profile.merge(other.profile)
         data_s, work_s = self.data_s + other.data_s, self.work_s + other.work_s
-        return self._replace(data_s=data_s, profile=profile, work_s=work_s, usage={**self.usage, **other.usage})
+        usage, kernels = {**self.usage, **other.usage}, {**self.kernels, **other.kernels}
+        return self._replace(data_s=data_s, profile=profile, work_s=work_s, usage=usage, kernels=kernels)
 
     def total(self) -> Part:
-        """The sum of all parts, with what virtual workers have added up in its place."""
+        """Return the final result, with the virtual workers' sums moved into `vec` and `metrics`."""
         if self.virtual is None:
             return self
         vec, metrics = self.virtual.total
@@ -56,8 +64,9 @@ class Part(NamedTuple):
 
     @classmethod
     def measured(cls, number: int, make: Callable[[], Part]) -> Part:
-        """What `make` returns for the shard of this number, with what that took."""
+        """Call `make` and attach its resource usage to the result, under shard index `number`."""
         began, cpu_s = time.perf_counter(), time.process_time()
         part = make()
         spent = Usage.of_process(part.data_s, time.perf_counter() - began - part.data_s)
-        return part._replace(usage={number: (place_of_process(), spent._replace(cpu_s=spent.cpu_s - cpu_s))})
+        usage = {number: (describe_process(), spent._replace(cpu_s=spent.cpu_s - cpu_s))}
+        return part._replace(usage=usage, kernels={number: kernel_status()})

@@ -1,4 +1,4 @@
-"""The sums of one update as one flat vector with named parts."""
+"""The flat buffer that holds the gradient, buffer and loss sums of one update."""
 
 from __future__ import annotations
 
@@ -13,15 +13,18 @@ from sparkdl.nn.layout import Layout
 
 __all__ = ["StepVector"]
 
-LOSS, WEIGHT, ROWS, STOP_REQUESTS, FIGURES = range(5)
+LOSS, WEIGHT, ROWS, STOP_REQUESTS, NUM_SCALARS = range(5)
 
 
 @dataclass(frozen=True)
 class StepVector:
-    """What an update adds up over the rows of a minibatch, and over the workers: it travels as one message.
+    """The sums of one update in one flat array, so that a single message can reduce them across workers.
 
-    values (size + 4,) = [gradient sums | rows x next buffers | loss, weight, rows, stop requests], in the parameters'
-    dtype; the first `trainable` of the `size` entries of the model are gradients. Parts are views.
+    Attributes:
+        values: Array (size + 4,) in the parameters' dtype: [gradient sums | rows x next buffer values | loss, weight,
+            rows, stop requests]. The array properties are views of it.
+        trainable: Number of trainable parameters.
+        size: Number of trainable parameters and buffer entries.
     """
 
     values: Array
@@ -30,70 +33,70 @@ class StepVector:
 
     @classmethod
     def over(cls, layout: Layout, values: Array) -> Self:
-        """Of values (`length(layout)`,) that are there already."""
+        """Wrap an existing array of `length(layout)` values without copying it."""
         assert values.shape == (cls.length(layout),), (values.shape, layout.size)
         return cls(values, layout.num_trainable, layout.size)
 
     @classmethod
     def empty(cls, layout: Layout, dtype: DTypeLike) -> Self:
-        """A new one, whose values are not set yet."""
+        """Allocate an uninitialized step vector for a parameter layout."""
         return cls.over(layout, np.empty(cls.length(layout), dtype))
 
     @staticmethod
     def length(layout: Layout) -> int:
-        """How many values there are for a model of this layout."""
-        return layout.size + FIGURES
+        """Return the length of the step vector for a parameter layout."""
+        return layout.size + NUM_SCALARS
 
     @property
     def sums(self) -> Array:
-        """[gradients | buffers] (size,), what a backward pass adds to."""
+        """View of the gradient and buffer sums (size,), into which the backward pass accumulates."""
         return self.values[: self.size]
 
     @property
     def gradient(self) -> Array:
-        """(trainable,)."""
+        """View of the gradient sums (trainable,)."""
         return self.values[: self.trainable]
 
     @property
     def buffers(self) -> Array:
-        """(size - trainable,)."""
+        """View of the sums for buffers such as BatchNorm statistics (size - trainable,)."""
         return self.values[self.trainable : self.size]
 
     @property
     def rest(self) -> Array:
-        """All but the gradient."""
+        """View of the buffer sums and the four trailing scalars."""
         return self.values[self.trainable :]
 
     @property
     def loss(self) -> float:
-        """The sum of the rows' losses, each times its weight."""
+        """Weighted sum of the per-row losses."""
         return float(self.values[self.size + LOSS])
 
     @property
     def weight(self) -> float:
-        """What the gradient is to be divided by."""
+        """Sum of the sample weights, which is the divisor of the gradient sums."""
         return float(self.values[self.size + WEIGHT])
 
     @property
     def rows(self) -> int:
-        """What the buffers are to be divided by."""
+        """Number of rows, which is the divisor of the buffer sums."""
         return int(self.values[self.size + ROWS])
 
     @property
     def stop_requests(self) -> float:
-        """How many workers ask for the fit to end."""
+        """Number of workers that request training to stop."""
         return float(self.values[self.size + STOP_REQUESTS])
 
     def set_figures(self, loss: float, weight: float, rows: int) -> None:
-        """Set what belongs to the sums, and no stop request."""
+        """Store the loss sum, weight sum and row count, and clear the stop request."""
         self.values[self.size :] = loss, weight, rows, 0
 
     def request_stop(self, requested: bool) -> None:
-        """Set whether this worker asks for an end."""
+        """Set whether this worker requests training to stop."""
         self.values[self.size + STOP_REQUESTS] = requested
 
     def mean(self, sums: Array | None = None) -> Array:
-        """Gradient sums, or some of them, divided by the weight, in place; as they are where no row weighs anything."""
+        """Divide the gradient, or `sums`, by the total weight in place and return it. A zero weight is skipped."""
         sums = self.gradient if sums is None else sums
         if self.weight > 0:
             sums /= self.weight

@@ -1,4 +1,4 @@
-"""Whatever lies where a model should be, `load` ends soon, and with one kind of error."""
+"""`load` raises ModelFormatError for every kind of corrupt model folder."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def model(whole: Path, tmp_path: Path) -> Path:
     return Path(shutil.copytree(whole, tmp_path / "model"))
 
 
-def refused(path: Path) -> str:
+def load_error(path: Path) -> str:
     with pytest.raises(ModelFormatError) as e:
         sparkdl.load(str(path))
     assert len(str(e.value)) < 1000
@@ -47,7 +47,7 @@ def refused(path: Path) -> str:
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_no_changed_byte_passes_unnoticed(model: Path, name: str) -> None:
+def test_bit_flips_and_truncation_are_detected(model: Path, name: str) -> None:
     path, rng = model / name, np.random.default_rng(0)
     data = path.read_bytes()
     right = sparkdl.load(str(model)).predict(X)
@@ -62,7 +62,7 @@ def test_no_changed_byte_passes_unnoticed(model: Path, name: str) -> None:
         np.testing.assert_array_equal(same.predict(X), right)
     for size in (0, 1, len(data) // 2, len(data) - 1):
         path.write_bytes(data[:size])
-        refused(model)
+        load_error(model)
 
 
 def device(path: Path) -> None:
@@ -75,27 +75,27 @@ def itself(path: Path) -> None:
 
 @pytest.mark.parametrize("put", [device, os.mkfifo, itself, Path.mkdir], ids=["device", "pipe", "itself", "folder"])
 @pytest.mark.parametrize("name", FILES)
-def test_what_is_no_file(model: Path, name: str, put: Callable[[Path], None]) -> None:
+def test_special_files_are_rejected(model: Path, name: str, put: Callable[[Path], None]) -> None:
     (model / name).unlink()
     put(model / name)
-    refused(model)
+    load_error(model)
 
 
-def test_a_link_to_a_model_is_one(whole: Path, tmp_path: Path) -> None:
+def test_symlink_to_a_model_loads(whole: Path, tmp_path: Path) -> None:
     (tmp_path / "latest").symlink_to(whole)
     assert sparkdl.load(str(tmp_path / "latest")).classes == ("a", "b")
 
 
 def nested(depth: int) -> Any:
-    found: Any = {"kind": "relu"}
+    result: Any = {"kind": "relu"}
     for _ in range(depth):
-        found = {"kind": "residual", "body": {"kind": "sequential", "layers": [found]}}
-    return found
+        result = {"kind": "residual", "body": {"kind": "sequential", "layers": [result]}}
+    return result
 
 
 def text(model: Path) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads((model / "model.json").read_text())
-    return {name: value for name, value in found.items() if name != "crc32"}
+    result: dict[str, Any] = json.loads((model / "model.json").read_text())
+    return {name: value for name, value in result.items() if name != "crc32"}
 
 
 HOSTILE: dict[str, dict[str, Any]] = {
@@ -119,40 +119,40 @@ HOSTILE: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("changes", HOSTILE.values(), ids=HOSTILE)
-def test_descriptions_made_to_do_harm(model: Path, changes: dict[str, Any]) -> None:
+def test_malformed_descriptions_are_rejected(model: Path, changes: dict[str, Any]) -> None:
     (model / "model.json").write_bytes(sealed(text(model) | changes))
-    refused(model)
+    load_error(model)
 
 
-def test_a_text_nested_without_end(model: Path) -> None:
+def test_deeply_nested_json_is_rejected(model: Path) -> None:
     for name in ("model.json", "history.json"):
         (model / name).write_text("[" * 100_000 + "]" * 100_000)
-        refused(model)
+        load_error(model)
 
 
-def test_classes_and_scaling_must_go_with_the_net(model: Path) -> None:
-    found = text(model)
-    labels = found["data"]["labels"] | {"classes": ["a", "b", "c"]}
-    (model / "model.json").write_bytes(sealed(found | {"data": found["data"] | {"labels": labels}}))
-    assert "with K = 3" in refused(model)
-    scaling = found["data"]["preprocess"] | {"shape": [3], "mean": [0.0] * 3, "std": [1.0] * 3}
-    (model / "model.json").write_bytes(sealed(found | {"data": found["data"] | {"preprocess": scaling}}))
-    refused(model)
+def test_classes_and_scaling_must_match_the_network(model: Path) -> None:
+    result = text(model)
+    labels = result["data"]["labels"] | {"classes": ["a", "b", "c"]}
+    (model / "model.json").write_bytes(sealed(result | {"data": result["data"] | {"labels": labels}}))
+    assert "with K = 3" in load_error(model)
+    scaling = result["data"]["preprocess"] | {"shape": [3], "mean": [0.0] * 3, "std": [1.0] * 3}
+    (model / "model.json").write_bytes(sealed(result | {"data": result["data"] | {"preprocess": scaling}}))
+    load_error(model)
 
 
 @pytest.mark.parametrize(
-    ("kind", "words"), [(np.int16, "weights are floating-point numbers"), (np.int8, "is int8 and lacks a scale")]
+    ("kind", "words"), [(np.int16, "weights must be floating-point numbers"), (np.int8, "is int8 and lacks a scale")]
 )
-def test_weights_are_floats_or_have_a_scale(model: Path, kind: type, words: str) -> None:
+def test_integer_weights_without_a_scale_are_rejected(model: Path, kind: type, words: str) -> None:
     tensors = {name: (9 * value).astype(kind) for name, value in load_file(model / "weights.safetensors").items()}
     save_file(tensors, model / "weights.safetensors")
     raw = (model / "weights.safetensors").read_bytes()
     (model / "model.json").write_bytes(sealed(text(model) | {"weights": seal(raw)}))
-    assert words in refused(model)
+    assert words in load_error(model)
 
 
-def test_a_file_larger_than_any_description(model: Path) -> None:
+def test_oversized_files_are_rejected(model: Path) -> None:
     for name in FILES:
         with (model / name).open("r+b") as f:
             f.truncate(1 << 40)  # takes no room on the disk
-        refused(model)
+        load_error(model)

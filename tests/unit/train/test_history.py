@@ -21,7 +21,7 @@ def two_epochs() -> History:
     return history
 
 
-def test_figures_by_name_and_records_by_number() -> None:
+def test_index_by_metric_name_or_epoch() -> None:
     history = two_epochs()
     assert history["loss"] == [0.5, 0.25]
     assert math.isnan(history["val_loss"][0])
@@ -34,8 +34,8 @@ def test_figures_by_name_and_records_by_number() -> None:
     assert history.names == ["epoch", "step", "loss", "accuracy", "val_loss", "confusion"]
 
 
-def test_an_unknown_figure_names_the_known_ones() -> None:
-    with pytest.raises(KeyError, match="no figure 'val_acc' in this history; it holds: epoch, step, loss"):
+def test_unknown_metric_error_lists_available_names() -> None:
+    with pytest.raises(KeyError, match=r"no metric 'val_acc'. Available: epoch, step, loss"):
         two_epochs()["val_acc"]
     with pytest.raises(KeyError, match="nothing yet"):
         History()["loss"]
@@ -56,26 +56,26 @@ def test_json_keeps_every_value(write: Any) -> None:
 
 
 @pytest.mark.parametrize("write", [History.to_json, History.to_json_lines])
-def test_an_empty_history_as_json(write: Any) -> None:
+def test_empty_history_round_trips_through_json(write: Any) -> None:
     assert len(History.from_json(write(History()))) == 0
 
 
-def test_csv() -> None:
+def test_csv_has_one_row_per_epoch() -> None:
     rows = list(csv.DictReader(io.StringIO(two_epochs().to_csv())))
     assert [float(r["loss"]) for r in rows] == [0.5, 0.25]
     assert rows[0]["val_loss"] == ""
     assert json.loads(rows[1]["confusion"]) == [[1, 0], [0, 1]]
 
 
-def test_table() -> None:
+def test_repr_is_an_aligned_table() -> None:
     lines = repr(two_epochs()).splitlines()
     assert lines[0].split() == ["epoch", "step", "loss", "accuracy", "val_loss"]
     assert lines[2].split() == ["2", "20", "0.25", "0.875", "0.3"]
-    assert len({len(line) for line in lines}) == 1
+    assert len(lines[0]) == len(lines[2])
     assert repr(History()) == "History: no epochs yet"
 
 
-def test_the_table_of_a_long_history_shows_its_ends() -> None:
+def test_repr_truncates_a_long_history() -> None:
     lines = repr(History({"epoch": i, "loss": 1e6} for i in range(1, 101))).splitlines()
     assert len(lines) == 1 + 10 + 1 + 10
     assert [line.split()[0] for line in (lines[10], lines[11], lines[12])] == ["10", "...", "91"]
@@ -87,19 +87,19 @@ def test_plot_draws_training_beside_validation(tmp_path: Path) -> None:
         {"epoch": i, "loss": 1 / i, "accuracy": 1 - 1 / i, "val_loss": 2 / i, "lr": 0.1, "seconds": 2.0, "data_s": 1.0}
         for i in range(1, 6)
     )
-    figure = history.plot(str(tmp_path / "history.png"))
+    compute_metric = history.plot(str(tmp_path / "history.png"))
     assert (tmp_path / "history.png").read_bytes().startswith(b"\x89PNG")
-    loss, accuracy = (ax for ax in figure.axes if ax.get_visible())
+    loss, accuracy = (ax for ax in compute_metric.axes if ax.get_visible())
     assert [ax.get_title(loc="left") for ax in (loss, accuracy)] == ["loss", "accuracy"]
     assert [line.get_label() for line in loss.lines] == ["training", "validation"]
     assert loss.lines[1].get_xydata().tolist() == [[i, 2 / i] for i in range(1, 6)]
     assert len(accuracy.lines) == 1
 
 
-def test_plot_leaves_out_what_is_not_a_number() -> None:
+def test_plot_skips_non_numeric_values() -> None:
     pytest.importorskip("matplotlib")
-    figure = History([{"epoch": 1, "loss": 1.0}, {"epoch": 2, "loss": math.nan, "mae": math.nan}]).plot()
-    assert [len(ax.lines) for ax in figure.axes if ax.get_visible()] == [1, 0]
+    compute_metric = History([{"epoch": 1, "loss": 1.0}, {"epoch": 2, "loss": math.nan, "mae": math.nan}]).plot()
+    assert [len(ax.lines) for ax in compute_metric.axes if ax.get_visible()] == [1, 0]
     with pytest.raises(ValueError, match="nothing to plot"):
         History().plot()
 

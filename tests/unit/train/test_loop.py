@@ -1,4 +1,4 @@
-"""The loop and what drives it, on threads: no JVM takes part."""
+"""The training loop, run on threads without a JVM."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def train(table: pa.Table, spec: DataSpec = SPEC, **settings: Any) -> TrainedMod
 
 
 class Watch(Callback):
-    """Keeps what it sees."""
+    """Records the hook calls that it receives."""
 
     def __init__(self) -> None:
         self.steps: list[dict[str, float]] = []
@@ -48,7 +48,7 @@ class Watch(Callback):
         self.params.append(run.params.copy())
 
 
-def exploding() -> pa.Table:
+def make_overflowing_rows() -> pa.Table:
     """Rows of which the last batch overflows float32."""
     table = blobs(48)
     x = np.array(table["features"].to_pylist())
@@ -56,32 +56,41 @@ def exploding() -> pa.Table:
     return table.set_column(0, "features", [list(x)])
 
 
-def test_a_gradient_that_is_not_finite_ends_the_run_and_names_the_step() -> None:
+def test_nonfinite_gradient_error_names_the_step() -> None:
     net = nn.Sequential((nn.Dense(4), nn.Dense(3)))
     with pytest.raises(TrainingError, match=r"step \d+ \(epoch 1\).*on_nonfinite"):
-        fit(exploding(), net, SPEC, loss=nn.SoftmaxCrossEntropy(), optimizer=SGD(1e9), training=Training(batch_size=8))
+        fit(
+            make_overflowing_rows(),
+            net,
+            SPEC,
+            loss=nn.SoftmaxCrossEntropy(),
+            optimizer=SGD(1e9),
+            training=Training(batch_size=8),
+        )
 
 
-def test_callbacks_hear_of_a_failure_in_place_of_an_end() -> None:
-    heard: list[str] = []
+def test_failure_calls_failed_instead_of_end() -> None:
+    events: list[str] = []
 
     class Listener(Callback):
         def failed(self, run: Run, error: BaseException) -> None:
-            heard.append(f"{type(error).__name__} after step {run.step}")
+            events.append(f"{type(error).__name__} after step {run.step}")
             raise RuntimeError("the tracker is gone")  # which must not hide the error
 
         def end(self, run: Run) -> None:
-            heard.append("end")
+            events.append("end")
 
     callbacks, net = [Listener(), Listener()], nn.Sequential((nn.Dense(4), nn.Dense(3)))
     with pytest.raises(TrainingError, match="on_nonfinite"):
-        fit(exploding(), net, SPEC, optimizer=SGD(1e9), training=Training(batch_size=8), callbacks=callbacks)
-    assert len(heard) == 2
-    assert heard[0] == heard[1]
-    assert heard[0].startswith("TrainingError after step")
+        fit(
+            make_overflowing_rows(), net, SPEC, optimizer=SGD(1e9), training=Training(batch_size=8), callbacks=callbacks
+        )
+    assert len(events) == 2
+    assert events[0] == events[1]
+    assert events[0].startswith("TrainingError after step")
 
 
-def test_a_gradient_that_is_not_finite_may_be_skipped_and_leaves_every_bit() -> None:
+def test_skipped_nonfinite_update_leaves_weights_unchanged() -> None:
     watch, table = Watch(), blobs(32)
     x = np.array(table["features"].to_pylist())
     x[0, 0] = np.inf
@@ -104,8 +113,8 @@ def test_clipping_bounds_the_step() -> None:
     assert max(s["grad_norm"] for s in watch.steps) > 0.01
 
 
-def test_a_minibatch_that_weighs_nothing_changes_nothing() -> None:
-    """One row of twenty counts, and each is a minibatch: of its updates one alone differs from the one before."""
+def test_zero_weight_minibatch_leaves_weights_unchanged() -> None:
+    """Only one of twenty single-row minibatches has a nonzero weight, so only one update has an effect."""
     table = blobs(20).append_column("weight", pa.array(np.eye(20)[7]))
     spec = DataSpec(features=("features",), label="label", weight="weight")
     watch = Watch()
@@ -115,7 +124,7 @@ def test_a_minibatch_that_weighs_nothing_changes_nothing() -> None:
     assert np.isfinite(watch.params[-1]).all()
 
 
-def test_history_holds_training_and_validation_figures() -> None:
+def test_history_has_training_and_validation_metrics() -> None:
     model = train(blobs(80), VALID, training={"epochs": 4, "validate_every": 2})
     assert model.history["epoch"] == [1, 2, 3, 4]
     assert [np.isnan(v) for v in model.history["val_loss"]] == [True, False, True, False]
@@ -123,7 +132,7 @@ def test_history_holds_training_and_validation_figures() -> None:
     assert model.history["step"][-1] == 4 * steps(model.data.train_rows, 16)
 
 
-def test_steps_per_epoch_and_a_schedule_by_epochs() -> None:
+def test_epoch_schedule_follows_steps_per_epoch() -> None:
     model = train(
         blobs(80), optimizer=SGD(1.0), schedule=StepDecay(every=1, gamma=0.5), training={"steps_per_epoch": 2}
     )
@@ -131,18 +140,18 @@ def test_steps_per_epoch_and_a_schedule_by_epochs() -> None:
     assert model.history["lr"] == [1.0, 0.5]
 
 
-def test_the_learning_rate_may_grow_with_the_workers() -> None:
+def test_scale_lr_multiplies_by_worker_count() -> None:
     watch = Watch()
     train(blobs(40), optimizer=SGD(0.1), scale_lr=True, callbacks=[watch])
     assert watch.steps[0]["lr"] == pytest.approx(0.2)
 
 
-def test_a_schedule_that_watches_nothing_known_is_refused() -> None:
-    with pytest.raises(ConfigError, match=r"schedule\.monitor.*'val_loss' is none of"):
+def test_schedule_with_unknown_monitor_is_rejected() -> None:
+    with pytest.raises(ConfigError, match=r"schedule\.monitor.*'val_loss'\. Available"):
         train(blobs(40), schedule=OnPlateau())
 
 
-def test_weights_of_another_run_are_the_start(tmp_path: Path) -> None:
+def test_training_starts_from_saved_weights(tmp_path: Path) -> None:
     first = train(blobs(40))
     first.save(str(tmp_path / "model"))
     watch = Watch()
@@ -158,7 +167,7 @@ def test_a_time_budget_stops_within_an_epoch() -> None:
     assert len(model.history) == 0
 
 
-def test_ctrl_c_stops_after_the_step_and_a_resumed_run_repeats_the_bits(tmp_path: Path) -> None:
+def test_resume_after_ctrl_c_is_bitwise_identical(tmp_path: Path) -> None:
     class Press(Callback):
         def step_end(self, run: Run, logs: Any) -> None:
             if run.step == 3:
@@ -166,7 +175,9 @@ def test_ctrl_c_stops_after_the_step_and_a_resumed_run_repeats_the_bits(tmp_path
 
     plan, table = CheckpointPlan(str(tmp_path)), blobs(80)
     before = signal.getsignal(signal.SIGINT)
-    with pytest.raises(Interrupted, match=r"after 3 updates; the same call goes on from the checkpoint in ") as caught:
+    with pytest.raises(
+        Interrupted, match=r"after 3 updates; repeat the call to resume from the checkpoint in "
+    ) as caught:
         train(table, optimizer=Adam(0.01), checkpoints=plan, callbacks=[Press()])
     assert caught.value.result.stop_reason == "interrupted"
     assert signal.getsignal(signal.SIGINT) is before
@@ -174,29 +185,29 @@ def test_ctrl_c_stops_after_the_step_and_a_resumed_run_repeats_the_bits(tmp_path
     assert np.array_equal(resumed.params, train(table, optimizer=Adam(0.01)).params)
 
 
-def test_a_signal_to_end_reaches_the_program_once_the_checkpoint_is_written(tmp_path: Path) -> None:
-    """By default it then ends the process; here a handler stands in its way."""
+def test_sigterm_is_propagated_after_the_checkpoint(tmp_path: Path) -> None:
+    """A custom handler keeps the signal from terminating the test process."""
 
     class Ask(Callback):
         def step_end(self, run: Run, logs: Any) -> None:
             if run.step == 3:
                 os.kill(os.getpid(), signal.SIGTERM)
 
-    heard: list[int] = []
-    before = signal.signal(signal.SIGTERM, lambda *_: heard.append(len(list(tmp_path.glob("step-*")))))
+    events: list[int] = []
+    before = signal.signal(signal.SIGTERM, lambda *_: events.append(len(list(tmp_path.glob("step-*")))))
     try:
         with pytest.raises(Interrupted):
             train(blobs(80), checkpoints=CheckpointPlan(str(tmp_path)), callbacks=[Ask()])
         stopped = train(blobs(80), callbacks=[Ask()], on_interrupt="return")
     finally:
         signal.signal(signal.SIGTERM, before)
-    assert heard == [1]
+    assert events == [1]
     assert (stopped.stop_reason, stopped.updates) == ("interrupted", 3)
 
 
 @dataclass(frozen=True)
-class Presses(nn.Layer):
-    """The identity; whoever computes it presses Ctrl-C."""
+class SendsSigint(nn.Layer):
+    """Identity layer that simulates Ctrl-C."""
 
     def out_shape(self, in_shape: nn.Shape) -> nn.Shape:
         return in_shape
@@ -211,10 +222,10 @@ class Presses(nn.Layer):
 
 
 def pressing(classes: int) -> nn.Layer:
-    return nn.Sequential((Presses(), nn.Dense(classes)))
+    return nn.Sequential((SendsSigint(), nn.Dense(classes)))
 
 
-def test_a_job_that_is_stopped_leaves_its_checkpoint_and_the_model_that_was_there(tmp_path: Path) -> None:
+def test_interrupted_job_keeps_checkpoint_and_previous_model(tmp_path: Path) -> None:
     pq.write_table(blobs(40), tmp_path / "rows.parquet")
     (tmp_path / "model").mkdir()
     rows = str(tmp_path / "rows.parquet")
@@ -236,7 +247,7 @@ def test_a_job_that_is_stopped_leaves_its_checkpoint_and_the_model_that_was_ther
     assert f"checkpoints: {tmp_path}/checkpoints" in outcome.report()
 
 
-def test_test_rows_that_do_not_exist_are_missed_before_training(tmp_path: Path) -> None:
+def test_missing_test_data_fails_before_training(tmp_path: Path) -> None:
     pq.write_table(blobs(40), tmp_path / "rows.parquet")
     data = {"train": str(tmp_path / "rows.parquet"), "test": str(tmp_path / "none")}
     table = {"data": data | {"features": ["features"], "label": "label"}, "model": {"name": "mlp"}}
@@ -245,7 +256,7 @@ def test_test_rows_that_do_not_exist_are_missed_before_training(tmp_path: Path) 
         job.train(config, None, on_start=lambda task: pytest.fail("training has begun"))
 
 
-def test_a_fit_on_another_thread_leaves_signals_alone() -> None:
+def test_fit_outside_main_thread_installs_no_signal_handler() -> None:
     results: list[Any] = []
     thread = threading.Thread(target=lambda: results.append(train(blobs(40))))
     thread.start()
@@ -253,20 +264,20 @@ def test_a_fit_on_another_thread_leaves_signals_alone() -> None:
     assert len(results[0].history) == 2
 
 
-def test_a_profile_tells_phases_and_layers() -> None:
+def test_profile_reports_phases_and_layers() -> None:
     model = train(blobs(40), training={"profile": True})
     assert model.profile is not None
     table = model.profile.table()
     assert all(name in table for name in ("data", "compute", "update", "dense_0", "dense_2"))
 
 
-def test_a_net_that_does_not_fit_the_classes_is_refused() -> None:
+def test_wrong_output_size_is_rejected() -> None:
     with pytest.raises(ConfigError, match="K = 3, the number of classes"):
         train(blobs(40), net=mlp(classes=4))
 
 
 @pytest.mark.parametrize("bad", [{"epochs": 0}, {"batch_size": 2.5}, {"seed": -1}, {"dtype": "float16"}])
-def test_training_says_which_setting_is_wrong(bad: dict[str, Any]) -> None:
+def test_invalid_training_option_is_named(bad: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=next(iter(bad))):
         Training(**bad)
 
@@ -281,10 +292,10 @@ def test_training_says_which_setting_is_wrong(bad: dict[str, Any]) -> None:
         (8, 100, 250, 3),  # only two vectors at a time fit
     ],
 )
-def test_the_depth_of_the_tree(parts: int, mib: float, limit_mib: int, depth: int) -> None:
+def test_tree_depth_minimizes_time_within_the_result_limit(parts: int, mib: float, limit_mib: int, depth: int) -> None:
     assert tree_depth(parts, int(mib * 2**20), limit_mib * 2**20) == depth
 
 
-def test_a_vector_beyond_the_driver_s_limit_is_refused_with_the_numbers() -> None:
+def test_vector_above_the_driver_result_limit_is_rejected() -> None:
     with pytest.raises(ConfigError, match=r"2 vectors of 600\.0 MiB exceed its 1,024 MiB"):
         tree_depth(8, 600 << 20, 1 << 30)

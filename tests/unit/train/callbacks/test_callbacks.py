@@ -25,12 +25,12 @@ from sparkdl.train.history import History
 from sparkdl.train.state import Run
 
 
-def fresh(figures: tuple[str, ...] = ()) -> Run:
+def make_run(figures: tuple[str, ...] = ()) -> Run:
     return Run(params=np.zeros(3), figures=figures)
 
 
 def epoch(run: Run, callback: Callback, **logs: float) -> None:
-    """One epoch, whose weights become its number."""
+    """Simulate one epoch, setting the weights to the epoch number."""
     run.epoch += 1
     run.params[:] = run.epoch
     record = {"epoch": run.epoch, **logs}
@@ -39,8 +39,8 @@ def epoch(run: Run, callback: Callback, **logs: float) -> None:
 
 
 def fit(callback: Callback, values: Sequence[float], name: str = "val_loss", run: Run | None = None) -> Run:
-    """Epochs with these figures until the callback stops the run."""
-    run = run or fresh()
+    """Simulate epochs with the given metric values until the callback stops the run."""
+    run = run or make_run()
     callback.begin(run)
     for value in values:
         epoch(run, callback, **{name: value})
@@ -64,23 +64,23 @@ def test_early_stopping_may_keep_the_last_weights() -> None:
     assert "params" not in callback.state()
 
 
-def test_an_improvement_renews_patience() -> None:
+def test_improvement_resets_patience() -> None:
     assert fit(EarlyStopping(patience=2), [0.5, 0.6, 0.4, 0.6, 0.6]).epoch == 5
     assert fit(EarlyStopping(patience=2), [0.5, 0.6, 0.4, 0.6, 0.3]).stop_reason is None
 
 
-def test_best_weights_come_back_although_nothing_stopped_the_fit() -> None:
+def test_best_weights_are_restored_without_an_early_stop() -> None:
     assert fit(EarlyStopping(patience=9), [0.5, 0.3, 0.7]).params[0] == 2
 
 
-def test_more_of_an_accuracy_is_better() -> None:
+def test_accuracy_is_maximized() -> None:
     run = fit(EarlyStopping("val_accuracy", patience=2), [0.5, 0.7, 0.6, 0.7], "val_accuracy")
     assert run.epoch == 4
     assert run.params[0] == 2
     assert run.stop_reason is not None
 
 
-def test_min_delta_is_the_least_improvement() -> None:
+def test_improvement_must_exceed_min_delta() -> None:
     assert fit(EarlyStopping(patience=2, min_delta=0.1), [0.5, 0.45, 0.41]).stop_reason is not None
     assert fit(EarlyStopping(patience=2, min_delta=0.1), [0.5, 0.45, 0.35]).stop_reason is None
 
@@ -104,7 +104,7 @@ def test_patience_and_best_survive_a_resume() -> None:
     assert resumed.params.tolist() == [1, 1, 1]
 
 
-def test_an_instance_forgets_the_fit_before() -> None:
+def test_reused_callback_resets_its_state() -> None:
     callback = EarlyStopping(patience=2)
     fit(callback, [0.1, 0.2])
     run = fit(callback, [0.5, 0.6])
@@ -112,7 +112,7 @@ def test_an_instance_forgets_the_fit_before() -> None:
     assert run.params[0] == 1
 
 
-def test_best_model() -> None:
+def test_best_model_restores_the_best_epoch() -> None:
     run = fit(BestModel("val_loss"), [0.5, 0.3, 0.4])
     assert run.stop_reason is None
     assert run.params[0] == 2
@@ -136,15 +136,17 @@ def test_best_model_survives_a_resume() -> None:
         (StopAtValue("heat", 5, mode="max"), "heat", [4, 6], 2),
     ],
 )
-def test_stop_at_value(callback: Callback, name: str, values: list[float], stops_at: int | None) -> None:
+def test_stop_at_value_stops_at_the_target(
+    callback: Callback, name: str, values: list[float], stops_at: int | None
+) -> None:
     run = fit(callback, values, name)
     assert (run.epoch if run.stop_reason else None) == stops_at
 
 
-def test_time_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_time_budget_counts_training_time_across_resumes(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 100.0
     monkeypatch.setattr(module.time, "monotonic", lambda: now)
-    callback, run = TimeBudget(10), fresh()
+    callback, run = TimeBudget(10), make_run()
     callback.begin(run)
     now = 109.0
     callback.step_end(run, {})
@@ -162,7 +164,7 @@ def test_time_budget(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(("name", "lines"), [("history.json", 10), ("history.jsonl", 2), ("history.csv", 3)])
-def test_history_file(tmp_path: Path, name: str, lines: int) -> None:
+def test_history_file_format_follows_the_extension(tmp_path: Path, name: str, lines: int) -> None:
     path = tmp_path / "made" / name
     run = fit(HistoryFile(str(path)), [0.5, 0.25])
     text = path.read_text()
@@ -191,7 +193,7 @@ def test_callbacks_run_in_order_and_the_last_to_restore_decides() -> None:
         def end(self, run: Run) -> None:
             seen.append(f"{self.name} end")
 
-    both, run = Callbacks([Note("a"), Note("b")]), fresh()
+    both, run = Callbacks([Note("a"), Note("b")]), make_run()
     both.begin(run)
     both.step_end(run, {})
     both.epoch_end(run, {})
@@ -200,7 +202,7 @@ def test_callbacks_run_in_order_and_the_last_to_restore_decides() -> None:
 
     for order, expected in (((0, 1), 3), ((1, 0), 1)):
         pair = [BestModel("loss"), BestModel("accuracy")]
-        callbacks, run = Callbacks([pair[i] for i in order]), fresh()
+        callbacks, run = Callbacks([pair[i] for i in order]), make_run()
         callbacks.begin(run)
         for loss, accuracy in ((0.1, 0.5), (0.2, 0.6), (0.3, 0.7)):
             epoch(run, callbacks, loss=loss, accuracy=accuracy)
@@ -208,8 +210,8 @@ def test_callbacks_run_in_order_and_the_last_to_restore_decides() -> None:
         assert run.params[0] == expected
 
 
-def test_states_of_one_class_are_told_apart() -> None:
-    callbacks, run = Callbacks([BestModel("loss"), Callback(), BestModel("accuracy")]), fresh()
+def test_callbacks_of_the_same_class_have_separate_states() -> None:
+    callbacks, run = Callbacks([BestModel("loss"), Callback(), BestModel("accuracy")]), make_run()
     fit(callbacks, [0.5], "loss", run=Run(params=np.zeros(3), figures=("loss", "accuracy")))
     callbacks.collect(run)
     assert list(run.callback_state) == ["BestModel"]
@@ -217,7 +219,7 @@ def test_states_of_one_class_are_told_apart() -> None:
 
 
 def test_the_first_reason_to_stop_is_kept() -> None:
-    run = fresh()
+    run = make_run()
     run.stop("one")
     run.stop("two")
     assert run.stop_reason == "one"
@@ -227,11 +229,11 @@ WATCHERS = [EarlyStopping("val_acc", mode="max"), BestModel("val_acc", mode="max
 
 
 @pytest.mark.parametrize("callback", WATCHERS, ids=lambda c: type(c).__name__)
-def test_a_figure_that_no_epoch_has(callback: Callback) -> None:
-    message = r"'val_acc' is none of loss, accuracy\. Give validation data\?"
+def test_invalid_monitor_is_rejected(callback: Callback) -> None:
+    message = r"'val_acc'\. Available: loss, accuracy\. .* require validation data"
     with pytest.raises(ConfigError, match=message):
-        callback.begin(fresh(("loss", "accuracy")))
-    run = fresh()
+        callback.begin(make_run(("loss", "accuracy")))
+    run = make_run()
     callback.begin(run)
     with pytest.raises(ConfigError, match=r"none of epoch, loss\."):
         epoch(run, callback, loss=1.0)
@@ -240,19 +242,19 @@ def test_a_figure_that_no_epoch_has(callback: Callback) -> None:
 
 
 @pytest.mark.parametrize("callback", WATCHERS, ids=lambda c: type(c).__name__)
-def test_an_announced_figure_may_be_missing_from_an_epoch(callback: Callback) -> None:
-    run = fresh(("loss", "val_acc"))
+def test_epoch_without_validation_is_ignored(callback: Callback) -> None:
+    run = make_run(("loss", "val_acc"))
     callback.begin(run)
     for _ in range(20):
         epoch(run, callback, loss=1.0)
     assert run.stop_reason is None
 
 
-def test_direction() -> None:
+def test_direction_is_inferred_from_the_metric_name() -> None:
     names = ["loss", "val_loss", "mse", "val_mae", "accuracy", "val_top_5", "f1_micro", "precision", "auc", "r2"]
     assert [direction(n) for n in names] == [-1] * 4 + [1] * 6
     assert (direction("accuracy", "min"), direction("x", "max")) == (-1, 1)
-    with pytest.raises(ConfigError, match="cannot tell whether more of 'val_gain'"):
+    with pytest.raises(ConfigError, match="cannot infer whether to minimize or maximize 'val_gain'"):
         direction("val_gain")
     with pytest.raises(ConfigError, match='"auto", "min" or "max"; got \'up\''):
         direction("loss", "up")  # type: ignore[arg-type]
@@ -266,6 +268,6 @@ def test_direction() -> None:
         (lambda: TimeBudget(0), "seconds must be a number > 0; got 0"),
     ],
 )
-def test_wrong_settings(build: Any, message: str) -> None:
+def test_invalid_arguments_are_rejected(build: Any, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         build()

@@ -1,4 +1,4 @@
-"""Training on images that change from epoch to epoch, and on mixtures of rows."""
+"""Image augmentation and mixup during training."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.nn import MSE, Dense, Flatten, Loss, Sequential, SoftmaxCrossEntropy
 from sparkdl.optim import SGD
 from sparkdl.train import Training
-from sparkdl.train.step.mixup import Mixture, mixture
+from sparkdl.train.step.mixup import Mixture, draw_mixture
 
 SPEC = DataSpec(("pixels",), "label", shape=(4, 5, 3), scale=1 / 255)
 RNG = np.random.default_rng(3)
@@ -27,32 +27,32 @@ def train(workers: int, augment: tuple[Augmentation, ...] = (), **settings: Any)
     return fit(TABLE, Sequential([Flatten(), Dense(2)]), SPEC, optimizer=SGD(0.1), training=training, workers=workers)
 
 
-def test_rows_change_alike_on_any_number_of_workers() -> None:
+def test_augmentation_is_independent_of_worker_count() -> None:
     steps = (RandomCrop(1), Flip(), ColorJitter())
     plain, one, three = train(1), train(1, steps), train(3, steps)
     np.testing.assert_allclose(one.params, three.params, rtol=1e-4, atol=1e-6)
     assert not np.allclose(one.params, plain.params, atol=1e-3)
 
 
-def test_what_leaves_images_as_they_are_changes_nothing() -> None:
+def test_identity_augmentation_does_not_change_weights() -> None:
     steps = (RandomCrop(0), Flip(0))
     assert np.array_equal(train(2, steps).params, train(2).params)
 
 
-def test_samples_that_are_no_images_are_refused_before_training() -> None:
+def test_augmentation_rejects_non_image_data() -> None:
     table = pa.table({"pixels": [[1.0, 2.0]] * 4, "label": [0, 1, 0, 1]})
     with pytest.raises(ConfigError, match=r"training.augment is for images \(H, W, C\); samples have shape \(2,\)"):
         fit(table, Dense(2), DataSpec(("pixels",), "label"), training=Training(augment=(Flip(),)))
 
 
-def test_mixup_trains_another_model_and_the_same_one_twice() -> None:
+def test_mixup_changes_the_model_deterministically() -> None:
     first, second = train(2, mixup=0.5), train(2, mixup=0.5)
     assert np.array_equal(first.params, second.params)
     assert not np.allclose(first.params, train(2).params, atol=1e-3)
 
 
-def test_mixtures_of_rows() -> None:
-    of = mixture(0.4, 0, 1, np.arange(10, 16))
+def test_mixup_interpolates_rows_with_partners() -> None:
+    of = draw_mixture(0.4, 0, 1, np.arange(10, 16))
     assert sorted(of.partner) == list(range(6))
     assert (of.partner != np.arange(6)).all()
     assert ((of.share >= 0) & (of.share <= 1)).all()
@@ -61,14 +61,14 @@ def test_mixtures_of_rows() -> None:
     assert mixed.dtype == np.float32
     for i, j in enumerate(of.partner):
         np.testing.assert_allclose(mixed[i], of.share[i] * x[i] + (1 - of.share[i]) * x[j], rtol=1e-6)
-    again = mixture(0.4, 0, 1, np.arange(12, 16))
+    again = draw_mixture(0.4, 0, 1, np.arange(12, 16))
     assert np.array_equal(again.share, of.share[2:])  # a row's own, whoever else is there
-    assert len(mixture(0.4, 0, 1, np.arange(0)).share) == 0
-    assert mixture(0.4, 0, 1, np.array([3])).partner.tolist() == [0]
+    assert len(draw_mixture(0.4, 0, 1, np.arange(0)).share) == 0
+    assert draw_mixture(0.4, 0, 1, np.array([3])).partner.tolist() == [0]
 
 
-def test_shares_follow_the_beta_distribution() -> None:
-    share = mixture(0.5, 0, 0, np.arange(4000)).share
+def test_mixup_coefficients_follow_the_beta_distribution() -> None:
+    share = draw_mixture(0.5, 0, 0, np.arange(4000)).share
     assert abs(share.mean() - 0.5) < 0.03
     assert abs(share.var() - 1 / 8) < 0.01  # 1 / (4 (2 alpha + 1))
 
@@ -81,8 +81,8 @@ def test_shares_follow_the_beta_distribution() -> None:
     ],
 )
 @pytest.mark.parametrize("w", [None, np.array([1.0, 2.0, 0.5])])
-def test_the_loss_of_mixtures(loss: Loss, y: Array, targets: Array | None, w: Array | None) -> None:
-    """By the definition, one row at a time; cross-entropy also as that of the mixed distribution."""
+def test_mixup_loss_matches_its_definition(loss: Loss, y: Array, targets: Array | None, w: Array | None) -> None:
+    """Checks the per-row definition, and cross-entropy against the mixed label distribution."""
     of, z = Mixture(np.array([1.0, 0.25, 0.0]), np.array([1, 2, 0])), RNG.standard_normal((3, 3))
     total, weight, dz = of.loss(loss, z, y, w)
     weights = np.ones(3) if w is None else w

@@ -1,4 +1,4 @@
-"""What the user says counts: labels that are none, settings that equal a default, columns that stay text."""
+"""Conversion and validation of the arguments of `fit`."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def fit(data: Any, net: Any = "mlp", spec: DataSpec = ROWS, epochs: int = 1, **s
 
 
 @pytest.mark.parametrize("net", ["mlp", "tabular"])
-def test_rows_without_a_label_are_left_out(net: str) -> None:
+def test_rows_with_ignore_index_are_excluded(net: str) -> None:
     """A row whose label is ignore_index belongs to no class, neither in training nor in validation or evaluation."""
     rng = np.random.default_rng(0)
     x = rng.normal(size=600)
@@ -60,7 +60,7 @@ def test_rows_without_a_label_are_left_out(net: str) -> None:
     assert model.evaluate(data) == alone.evaluate(data.filter(pa.array(known)))
 
 
-def test_the_epochs_that_the_user_says_count_even_where_they_are_the_usual_ones() -> None:
+def test_explicit_default_values_override_the_preset() -> None:
     data = table(300)
     assert len(fit(data, "tabular", epochs=10).history) == 10
     assert len(fit(data, "tabular", training=Training(seed=1)).history) > 10
@@ -68,39 +68,39 @@ def test_the_epochs_that_the_user_says_count_even_where_they_are_the_usual_ones(
     assert fit(data, "tabular").data.valid_rows > 0
 
 
-def test_mixup_is_refused_for_the_columns_of_a_table() -> None:
-    with pytest.raises(ConfigError, match="mixup mixes the numbers of two samples"):
+def test_mixup_rejects_tabular_features() -> None:
+    with pytest.raises(ConfigError, match="mixup does not support tabular features"):
         fit(table(100), training=Training(epochs=1, mixup=0.5))
 
 
-def test_the_rate_of_an_epoch_is_that_of_its_updates() -> None:
+def test_history_records_the_rate_used_in_each_epoch() -> None:
     steps = optim.StepDecay(every=1, gamma=0.1)
     model = fit(table(64), epochs=3, optimizer=optim.SGD(1.0), schedule=steps)
     assert model.history["lr"] == pytest.approx([1.0, 0.1, 0.01])
 
 
-def test_updates_of_an_epoch_are_counted_as_the_user_counts() -> None:
+def test_steps_per_epoch_counts_accumulated_updates() -> None:
     """100 rows in minibatches of 10, 4 to an update: updates of 4, 4 and 2 minibatches."""
     training = Training(epochs=1, batch_size=10, accumulate=4, steps_per_epoch=3)
     assert fit(table(100), training=training).updates == 3
-    with pytest.raises(ConfigError, match=r"steps_per_epoch lies in \[1, 3\]"):
+    with pytest.raises(ConfigError, match=r"steps_per_epoch must be at most 3"):
         fit(table(100), training=Training(epochs=1, batch_size=10, accumulate=4, steps_per_epoch=4))
 
 
-def test_an_array_is_no_table() -> None:
+def test_tabular_model_rejects_a_plain_array() -> None:
     with pytest.raises(DataError, match="a pyarrow Table or pandas DataFrame with c, x"):
         fit(table(100)).predict(np.zeros((3, 2)))
 
 
 class TestCsv:
-    def test_an_empty_label_is_none(self, tmp_path: Path) -> None:
+    def test_empty_label_is_null(self, tmp_path: Path) -> None:
         path = tmp_path / "rows.csv"
         path.write_text("x,y\n" + "".join(f"{i},{['yes', 'no', ''][i % 3]}\n" for i in range(99)))
         with pytest.raises(DataError, match="column 'y': null in 33"):
             fit(str(path), spec=DataSpec(("x",), "y"))
         assert fit(str(path), spec=DataSpec(("x",), "y", handle_invalid="skip")).classes == ("no", "yes")
 
-    def test_digits_are_read_as_the_model_knows_the_column(self, tmp_path: Path) -> None:
+    def test_numeric_looking_categories_stay_text(self, tmp_path: Path) -> None:
         old, new = tmp_path / "old.csv", tmp_path / "new.csv"
         old.write_text("c,y\n" + "".join(f"{['010', 'A3'][i % 2]},{i % 2}\n" for i in range(100)))
         new.write_text("c,y\n010,0\n010,0\n")
@@ -116,7 +116,7 @@ class TestCsv:
         spec = DataSpec(("id",), "y", columns=columns, text=("id",))
         assert fit(str(path), spec=spec, epochs=20, optimizer=optim.Adam(0.1)).evaluate(str(path))["accuracy"] == 1.0
 
-    def test_options_of_spark_are_refused_without_it(self, tmp_path: Path) -> None:
+    def test_spark_only_options_are_rejected_without_spark(self, tmp_path: Path) -> None:
         path = tmp_path / "data.txt"
         path.write_text("x,y\n1,0\n")
         with pytest.raises(ConfigError, match=r"or CSV in files that end in \.csv"):
@@ -125,7 +125,7 @@ class TestCsv:
             job.read(None, str(path), None, {"delimiter": ";"})
 
 
-def test_a_vocabulary_that_no_model_could_hold_is_refused_before_training(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_vocabulary_is_rejected_before_training(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(encoder_module, "VOCABULARY_BYTES", 1000)
     data = pa.table({"c": [f"{i:0100d}" for i in range(50)], "y": np.arange(50) % 2})
     with pytest.raises(DataError, match=r"Most are those of column 'c': leave rare ones out by min_count or size"):
@@ -133,14 +133,14 @@ def test_a_vocabulary_that_no_model_could_hold_is_refused_before_training(monkey
     assert records.MOST_BYTES >= 4 * (256 << 20), "characters beyond ASCII take six bytes of JSON for two or three"
 
 
-def test_processes_say_that_the_script_needs_a_guard(tmp_path: Path) -> None:
+def test_process_backend_reports_a_missing_main_guard(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text(
         textwrap.dedent("""
             import numpy as np, pyarrow as pa, sparkdl
             data = pa.table({"x": np.arange(20.0), "y": np.arange(20) % 2})
             spec = sparkdl.DataSpec(("x",), "y")
-            sparkdl.fit(data, "mlp", spec, workers=2, master="processes")
+            sparkdl.fit(data, "mlp", spec, workers=2, backend="processes")
         """)
     )
     done = subprocess.run([sys.executable, str(script)], capture_output=True, text=True, timeout=800, check=False)
@@ -150,9 +150,9 @@ def test_processes_say_that_the_script_needs_a_guard(tmp_path: Path) -> None:
 
 
 class TestPython:
-    """What a notebook gives as text, lists and pandas."""
+    """Arguments given as names, lists and pandas objects."""
 
-    def test_names_and_lists_stand_for_objects(self) -> None:
+    def test_names_and_lists_are_converted_to_objects(self) -> None:
         spec = DataSpec(["c", "x"], "v", columns={"c": "category", "x": {"kind": "number", "scale": "quantile"}})  # type: ignore[arg-type]
         assert spec.columns == {"c": Category(), "x": Number(scale="quantile")}
         net = [nn.Dense(4), nn.ReLU(), nn.Dense(1)]
@@ -180,8 +180,8 @@ class TestPython:
         with pytest.raises(DataError, match=r"transform takes a Spark DataFrame; got a pyarrow.Table. Call predict"):
             model.transform(rows)
 
-    def test_labels_are_those_of_the_data(self) -> None:
-        """x tells the class at once; a row whose x is missing has none."""
+    def test_predicted_labels_are_the_original_values(self) -> None:
+        """The sign of x determines the class. A row with a missing x gets None."""
         x = np.linspace(-1, 1, 200)
         rows = pa.table({"x": x, "side": np.where(x > 0, "right", "left")})
         model = fit(rows, spec=DataSpec(("x",), "side", handle_invalid="skip"), epochs=30)
@@ -190,8 +190,8 @@ class TestPython:
         with pytest.raises(DataError, match="predicts values, not classes"):
             fit(table(100), spec=DataSpec(("x",), "v", target="values")).labels(table(9))
 
-    def test_values_are_no_classes(self, caplog: pytest.LogCaptureFixture) -> None:
-        """A regression that says so needs no loss; one that does not is found out by its fractions."""
+    def test_fractional_labels_require_regression(self, caplog: pytest.LogCaptureFixture) -> None:
+        """Declared regression needs no loss, and fractional class labels are rejected."""
         spec = DataSpec(("x",), "v")
         with pytest.raises(DataError, match=r"column 'v' has \d+ different values, with fractions"):
             fit(table(300), spec=spec)
@@ -200,12 +200,12 @@ class TestPython:
         assert "has 150 different numbers, each a class" in caplog.text
 
 
-def test_weights_alone_are_for_the_usual_network(tmp_path: Path) -> None:
+def test_weights_without_a_model_name_select_tabular(tmp_path: Path) -> None:
     config = from_dict({"data": {"train": "x.csv", "features": ["a"], "label": "y"}, "model": {"weights": "m"}})
     assert (config.model.name, config.model.weights) == ("tabular", "m")
 
 
-def test_a_test_that_fails_says_where_the_model_lies(tmp_path: Path) -> None:
+def test_failed_evaluation_reports_the_saved_model_path(tmp_path: Path) -> None:
     for name, last in (("train", "no"), ("test", "no.")):
         (tmp_path / f"{name}.csv").write_text("x,y\n" + "".join(f"{i},{['yes', last][i % 2]}\n" for i in range(40)))
     text = """
@@ -227,7 +227,7 @@ def test_a_test_that_fails_says_where_the_model_lies(tmp_path: Path) -> None:
     assert (tmp_path / "model/report.html").exists()
 
 
-def test_slips_of_newcomers_name_their_remedy(tmp_path: Path) -> None:
+def test_common_mistakes_get_advice(tmp_path: Path) -> None:
     """A label with a blank before it, a CSV file without a header, and inputs as PyTorch's Linear takes them."""
     with pytest.raises(DataError, match=r"label ' yes' is not one of .* Is it the class 'yes'\?"):
         LabelMap(("no", "yes")).encode(np.array([" yes"], object))
@@ -247,7 +247,7 @@ def test_slips_of_newcomers_name_their_remedy(tmp_path: Path) -> None:
         ("lr", r"optimizer=\{\"lr\": \.\.\.\}"),
     ],
 )
-def test_settings_that_are_no_arguments_are_shown_their_place(name: str, remedy: str) -> None:
+def test_misplaced_keyword_gets_a_hint(name: str, remedy: str) -> None:
     with pytest.raises(TypeError, match=rf"fit\(\) has no argument '{name}'\. Write {remedy}"):
         sparkdl.fit(table(10), "mlp", ROWS, **{name: 3})  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="unexpected keyword argument 'epoch'"):
@@ -255,7 +255,7 @@ def test_settings_that_are_no_arguments_are_shown_their_place(name: str, remedy:
 
 
 def test_a_prediction_does_not_depend_on_other_rows() -> None:
-    """Among them is a longer text than any that is predicted alone."""
+    """The full batch contains a longer string than the smaller batches do."""
     city = np.random.default_rng(0).integers(0, 5, 400)
     rows = pa.table({"city": ["United Kingdom", *(f"c{i}" for i in city[1:])], "y": city % 2})
     model = fit(rows, "mlp", DataSpec(("city",), "y"), epochs=3)
@@ -264,10 +264,43 @@ def test_a_prediction_does_not_depend_on_other_rows() -> None:
         np.testing.assert_allclose(model.predict(rows.slice(start, stop - start)), whole[start:stop], rtol=1e-5)
 
 
-def test_a_network_may_be_a_table_and_weights_a_folder() -> None:
+def test_net_accepts_a_dict_and_weights_requires_a_path() -> None:
     named = fit(table(60), {"name": "mlp", "hidden": [7]})
     assert named.model.layout.shapes()["dense_2/b"] == (7,)
     with pytest.raises(
-        ConfigError, match=r"weights is the folder of a saved model; got a TrainedModel\. Save it first"
+        ConfigError, match=r"weights must be the path of a saved model; got a TrainedModel\. Save it first"
     ):
         fit(table(60), "mlp", weights=named)
+
+
+def test_dicts_paths_and_arrays_are_converted_to_objects(tmp_path: Path) -> None:
+    rows, stop = table(60), sparkdl.BestModel("loss")
+    expected = fit(rows, training=Training(2, clip=optim.Clip(norm=0.1)), classes=(1, 0), callbacks=[stop])
+    options = {"training": {"epochs": 2, "clip_norm": 0.1}, "classes": np.array([1, 0]), "callbacks": stop}
+    model = fit(rows, spec={"features": ["c", "x"], "label": "y"}, checkpoints=tmp_path, **options)
+    assert model.classes == (1, 0)
+    np.testing.assert_array_equal(model.params, expected.params)
+    assert fit(rows, checkpoints={"folder": tmp_path}, **options).updates == 0
+    assert fit(rows, checkpoints=sparkdl.CheckpointPlan(tmp_path, resume=False), **options).updates == 4
+
+
+def test_explicit_defaults_in_a_dict_override_the_preset() -> None:
+    model = fit(table(64), "tabular", replace(ROWS, valid_fraction=0.0), training={"epochs": 10, "batch_size": 32})
+    assert model.updates == 20
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"training": {"epoch": 1}}, "epochs"),
+        ({"training": 3}, "training must be"),
+        ({"training": {"virtual_workers": 10**9}}, "virtual_workers"),
+        ({"optimizer": optim.Adam}, r"Write Adam\(\.\.\.\)"),
+        ({"callbacks": [print]}, "callbacks must be Callback instances"),
+        ({"net": None}, "net must be a layer"),
+        ({"on_interrupt": "ignore"}, "on_interrupt must be one of"),
+    ],
+)
+def test_invalid_argument_is_rejected_before_reading_data(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(sparkdl.errors.SparkdlError, match=message):
+        fit("missing.parquet", **options)

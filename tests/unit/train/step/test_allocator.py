@@ -1,4 +1,4 @@
-"""Arrays of one step are made of the memory of the step before."""
+"""Memory reuse between training steps."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ def faults() -> int:
 
 
 def step() -> None:
-    """As many pages as 30 arrays of 3 MB have, all written."""
+    """Allocate and write 30 arrays of 3 MB."""
     held = [np.ones(3 << 17) for _ in range(30)]
     held.clear()
 
 
 def faults_of_steps() -> list[int]:
-    """Of one step with memory held, and of one after its release."""
+    """Count the page faults of a step after `hold` and of a step after `release`."""
     found = []
     for change in (memory.hold, memory.release):
         change()
@@ -39,21 +39,21 @@ def faults_of_steps() -> list[int]:
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="another C library's allocator")
-def test_held_memory_is_used_again_and_released_memory_given_back() -> None:
-    """In a process of its own: where larger arrays have lain before, the heap may consist of huge pages."""
+def test_hold_avoids_page_faults_until_release() -> None:
+    """Runs in a subprocess, because earlier allocations may have left huge pages in this heap."""
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
         held, released = pool.submit(faults_of_steps).result(60)
     assert held < 1000
     assert released > 10_000
 
 
-def test_another_c_library_is_left_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hold_does_nothing_without_glibc(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory, "_glibc", lambda: None)
     memory.hold()
     memory.release()
 
 
-def test_scratch_is_kept_by_name_and_by_thread() -> None:
+def test_scratch_buffers_are_cached_per_name_and_thread() -> None:
     first = scratch("test", (3, 4), np.float32)
     assert (first.shape, first.dtype) == ((3, 4), np.float32)
     assert np.shares_memory(first, scratch("test", (5,), np.float64))

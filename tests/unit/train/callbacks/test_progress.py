@@ -37,7 +37,7 @@ class Terminal(io.StringIO):
 
 
 class Lines(io.StringIO):
-    """Tells when a line has been written."""
+    """A stream that signals when a line is written."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -53,7 +53,7 @@ def every_step_is_drawn(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Clock:
-    """What `time.monotonic` shows; stands still unless moved."""
+    """A replacement for `time.monotonic` that the test advances."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 100.0
@@ -81,11 +81,11 @@ def fit(
     progress.end(run)
 
 
-def planned(epochs: int = 2) -> Run:
+def make_planned_run(epochs: int = 2) -> Run:
     return Run(params=np.zeros(1), epochs=epochs, steps_per_epoch=2)
 
 
-def test_the_line_of_an_epoch() -> None:
+def test_epoch_line_formats_metrics() -> None:
     assert epoch_line(RECORD, 20, 70.4) == (
         "epoch  3/20  loss 0.1234  accuracy 0.967  val_loss 0.1410  val_accuracy 0.950  1,234 samples/s  12.3 s  "
         "eta 0:01:10"
@@ -97,24 +97,24 @@ def test_the_line_of_an_epoch() -> None:
     assert epoch_line({"epoch": 1, "loss": float("nan")}).endswith("loss nan")
 
 
-def test_a_log_gets_one_plain_line_an_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_log_gets_one_line_per_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
     out = io.StringIO()
-    fit(Progress(out, interval_s=60), planned(3), 2, clock=Clock(monkeypatch), seconds=(10, 20))
+    fit(Progress(out, interval_s=60), make_planned_run(3), 2, clock=Clock(monkeypatch), seconds=(10, 20))
     lines = out.getvalue().splitlines()
     assert [line.split("  ")[0] for line in lines] == ["epoch 1/3", "epoch 2/3"]
     assert [line.split("  ")[-1] for line in lines] == ["eta 0:00:20", "eta 0:00:15"]
     assert "\r" not in out.getvalue()
 
 
-def test_time_left_after_a_resume_counts_this_sessions_epochs(monkeypatch: pytest.MonkeyPatch) -> None:
-    out, run = io.StringIO(), planned(8)
+def test_eta_after_resume_counts_only_new_epochs(monkeypatch: pytest.MonkeyPatch) -> None:
+    out, run = io.StringIO(), make_planned_run(8)
     run.epoch = 5
     fit(Progress(out, interval_s=60), run, 1, clock=Clock(monkeypatch), seconds=(10,))
     assert out.getvalue().rstrip().endswith("eta 0:00:20")
 
 
-def test_a_long_epoch_is_told_of_every_so_many_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
-    out, run = io.StringIO(), planned(1)
+def test_slow_epoch_gets_intermediate_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+    out, run = io.StringIO(), make_planned_run(1)
     run.steps_per_epoch = 10
     fit(Progress(out, interval_s=10), run, 1, steps=10, clock=Clock(monkeypatch), seconds=(40,))
     steps = [line for line in out.getvalue().splitlines() if "step" in line]
@@ -123,7 +123,7 @@ def test_a_long_epoch_is_told_of_every_so_many_seconds(monkeypatch: pytest.Monke
 
 def test_a_terminal_gets_a_bar_and_lines() -> None:
     out, threads = Terminal(), threading.active_count()
-    fit(Progress(out), planned(), 2)
+    fit(Progress(out), make_planned_run(), 2)
     text = out.getvalue()
     full = r"epoch 1/2 100%\|#+\| 2/2 \[\S+, loss 0.5000  1,000 samples/s\]"
     assert re.search(full + r"\r +\repoch 1/2  loss", text)  # wiped before the line
@@ -141,8 +141,8 @@ def test_a_bar_resumes_within_its_epoch() -> None:
     progress.end(run)
 
 
-def test_an_early_end_is_explained() -> None:
-    out, run = io.StringIO(), planned(9)
+def test_early_stop_reason_is_shown() -> None:
+    out, run = io.StringIO(), make_planned_run(9)
     run.stop("val_loss has not improved")
     fit(Progress(out), run, 1)
     assert out.getvalue().splitlines()[-1] == "stopped after epoch 1: val_loss has not improved"
@@ -150,15 +150,15 @@ def test_an_early_end_is_explained() -> None:
 
 
 @pytest.mark.parametrize("stream", [io.StringIO, Terminal])
-def test_quiet(stream: Any) -> None:
-    out, run = stream(), planned()
+def test_quiet_writes_nothing(stream: Any) -> None:
+    out, run = stream(), make_planned_run()
     run.stop("anything")
     fit(Progress(out, quiet=True), run, 2)
     assert out.getvalue() == ""
 
 
-def test_the_default_is_stderr_when_the_fit_begins(capsys: pytest.CaptureFixture[str]) -> None:
-    fit(Progress(), planned(), 1)
+def test_default_stream_is_stderr_at_fit_start(capsys: pytest.CaptureFixture[str]) -> None:
+    fit(Progress(), make_planned_run(), 1)
     captured = capsys.readouterr()
     assert captured.err.startswith("epoch 1/2")
     assert captured.out == ""
@@ -169,7 +169,7 @@ def test_a_notebook_without_widgets_gets_lines(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setitem(sys.modules, "IPython", SimpleNamespace(get_ipython=lambda: shell))
     monkeypatch.setattr(lines.importlib.util, "find_spec", lambda name: None)
     out = io.StringIO()
-    fit(Progress(out), planned(), 1)
+    fit(Progress(out), make_planned_run(), 1)
     assert len(out.getvalue().splitlines()) == 1
 
 
@@ -181,11 +181,11 @@ def test_a_notebook_with_widgets_gets_a_bar(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(lines.importlib.util, "find_spec", lambda name: object())
     monkeypatch.setattr(tqdm.auto, "tqdm", tqdm.tqdm)  # stands for the one that draws widgets
     out = io.StringIO()
-    fit(Progress(out), planned(), 1)
+    fit(Progress(out), make_planned_run(), 1)
     assert re.search(r"epoch 1/2 .*\| 2/2 \[", out.getvalue())
 
 
-def test_a_reader_that_has_left_does_not_end_the_fit() -> None:
+def test_broken_pipe_does_not_stop_training() -> None:
     class Broken(io.StringIO):
         def write(self, text: str) -> int:
             raise BrokenPipeError
@@ -197,32 +197,32 @@ def test_a_reader_that_has_left_does_not_end_the_fit() -> None:
     shown.end(run)
 
 
-@pytest.mark.parametrize(("step", "told"), [(0, "in epoch 2\n"), (3, "in epoch 2, after step 3\n")])
-def test_a_fit_that_goes_on_says_where(step: int, told: str) -> None:
-    out, run = io.StringIO(), planned(4)
+@pytest.mark.parametrize(("step", "message"), [(0, "in epoch 2\n"), (3, "in epoch 2, after step 3\n")])
+def test_resume_position_is_shown(step: int, message: str) -> None:
+    out, run = io.StringIO(), make_planned_run(4)
     run.epoch, run.step, run.step_in_epoch = 1, 10 + step, step
     Callbacks([Progress(out)]).begin(run)
-    assert out.getvalue() == f"going on {told}"
+    assert out.getvalue() == f"resuming {message}"
 
 
 def test_many_epochs_get_a_few_lines(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One for each twentieth of them, the first and the last."""
-    out, run = io.StringIO(), planned(1000)
+    """Lines are written for every 5 % of the epochs, including the first and the last."""
+    out, run = io.StringIO(), make_planned_run(1000)
     fit(Progress(out), run, 1000, steps=1, clock=Clock(monkeypatch), seconds=(0.01,) * 1000)
-    told = [int(line.split()[1].split("/")[0]) for line in out.getvalue().splitlines()]
-    assert told == [1, *range(50, 1001, 50)]
+    message = [int(line.split()[1].split("/")[0]) for line in out.getvalue().splitlines()]
+    assert message == [1, *range(50, 1001, 50)]
 
 
-def test_a_long_run_is_told_of_ever_more_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_line_interval_grows_over_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Ten hours: the pauses between lines grow by a quarter of the time that has passed."""
-    out, run = io.StringIO(), planned(1)
+    out, run = io.StringIO(), make_planned_run(1)
     run.steps_per_epoch = 36_000
     fit(Progress(out, interval_s=10), run, 1, steps=36_000, clock=Clock(monkeypatch), seconds=(36_000,))
     assert 20 < len(out.getvalue().splitlines()) < 50
 
 
-def test_the_last_epoch_is_told_wherever_the_run_stops(monkeypatch: pytest.MonkeyPatch) -> None:
-    out, run = io.StringIO(), planned(1000)
+def test_last_epoch_is_always_shown(monkeypatch: pytest.MonkeyPatch) -> None:
+    out, run = io.StringIO(), make_planned_run(1000)
     progress, clock = Progress(out), Clock(monkeypatch)
     run.history.append(RECORD | {"epoch": 77})
     progress.begin(run)
@@ -234,16 +234,16 @@ def test_the_last_epoch_is_told_wherever_the_run_stops(monkeypatch: pytest.Monke
     assert [line.split()[1] for line in out.getvalue().splitlines()] == ["1/1000", "50/1000", "77/1000"]
 
 
-def test_what_comes_before_the_first_update_is_told() -> None:
+def test_preparation_phases_are_shown() -> None:
     out = io.StringIO()
     with Progress(out) as progress:
         progress.phase("reading the data")
-        fit(progress, planned(), 1)
+        fit(progress, make_planned_run(), 1)
     assert out.getvalue().startswith("reading the data\nepoch 1/2  loss")
 
 
-def test_a_terminal_shows_how_long_it_takes_already() -> None:
-    """Whatever ends the fit, the line is wiped, and no thread is left."""
+def test_terminal_shows_elapsed_phase_time() -> None:
+    """The status line is cleared and its thread stopped, however the fit ends."""
     out, threads = Terminal(), threading.active_count()
     with pytest.raises(ValueError, match="no rows"), Progress(out) as progress:
         progress.phase("reading the data")
@@ -254,8 +254,8 @@ def test_a_terminal_shows_how_long_it_takes_already() -> None:
 
 
 def test_a_fit_in_another_thread_gets_one_line() -> None:
-    """CrossValidator starts many of them, several at a time."""
-    out, run = io.StringIO(), planned()
+    """CrossValidator runs many fits concurrently in threads."""
+    out, run = io.StringIO(), make_planned_run()
     run.history.append(RECORD)
 
     def train() -> None:
@@ -269,28 +269,28 @@ def test_a_fit_in_another_thread_gets_one_line() -> None:
     assert len(out.getvalue().splitlines()) == 1
 
 
-def test_a_fit_shows_itself_and_elsewhere_than_in_a_terminal_after_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_default_progress_is_rate_limited_outside_terminals(monkeypatch: pytest.MonkeyPatch) -> None:
     """A quarter of an hour in a log: nothing in the first ten seconds, then about a dozen lines, and the last epoch."""
     own = Progress(quiet=True)
     assert Progress.among([own]) is own
     out, clock = io.StringIO(), Clock(monkeypatch)
     monkeypatch.setattr(sys, "stderr", out)
-    fit(Progress.among([]), planned(9), 9, clock=clock, seconds=(1,) * 9)
+    fit(Progress.among([]), make_planned_run(9), 9, clock=clock, seconds=(1,) * 9)
     assert out.getvalue() == ""
-    run = planned(1000)
+    run = make_planned_run(1000)
     run.history.append(RECORD | {"epoch": 1000})
     fit(Progress.among([]), run, 1000, clock=clock, seconds=(0.9,) * 1000)
-    told = [line.split()[1] for line in out.getvalue().splitlines()]
-    assert told[0] in ("12", "12/1000")
-    assert told[-1] == "1000/1000"
-    assert 10 <= len(told) <= 15
+    message = [line.split()[1] for line in out.getvalue().splitlines()]
+    assert message[0] in ("12", "12/1000")
+    assert message[-1] == "1000/1000"
+    assert 10 <= len(message) <= 15
     monkeypatch.setattr(sys, "stderr", Terminal())
-    fit(Progress.among([]), planned(), 2)
+    fit(Progress.among([]), make_planned_run(), 2)
     assert sys.stderr.getvalue().count("\n") == 2  # type: ignore[attr-defined]
 
 
-def test_a_log_tells_of_a_phase_that_takes_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Even while nothing comes back: from a thread, which ends with the phase."""
+def test_slow_phase_is_reported_in_logs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A background thread writes the lines and stops when the phase ends."""
     monkeypatch.setattr(module, "TICK_S", 0.001)
     out, clock, threads = Lines(), Clock(monkeypatch), threading.active_count()
     with Progress(out, rare=True) as progress:

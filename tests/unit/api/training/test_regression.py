@@ -1,4 +1,4 @@
-"""Values are learnt whatever their units, and figures and predictions are in these units."""
+"""Regression works for targets of any scale and reports results in the original units."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ def table(mean: float = 0.0, std: float = 1.0) -> pa.Table:
 
 def trained(rows: pa.Table, net: Any = "mlp", **settings: Any) -> sparkdl.TrainedModel:
     spec = DataSpec(("a", "b"), "y", valid_fraction=0.0) if net is SMALL else ARRAY
-    given: dict[str, Any] = {"loss": "mse", "training": TRAINING, "workers": 1} | settings
-    return sparkdl.fit(rows, net, given.pop("spec", spec), **given)
+    options: dict[str, Any] = {"loss": "mse", "training": TRAINING, "workers": 1} | settings
+    return sparkdl.fit(rows, net, options.pop("spec", spec), **options)
 
 
-def explained(model: sparkdl.TrainedModel, rows: pa.Table) -> float:
+def compute_r2(model: sparkdl.TrainedModel, rows: pa.Table) -> float:
     """The share of the variance that predictions explain, R^2."""
     y = rows["y"].to_numpy()
     return 1 - float(((model.predict(rows).ravel() - y) ** 2).mean() / y.var())
@@ -40,10 +40,10 @@ def explained(model: sparkdl.TrainedModel, rows: pa.Table) -> float:
 
 @pytest.mark.parametrize("net", ["mlp", SMALL], ids=["mlp", "tabular"])
 @pytest.mark.parametrize(("mean", "std"), [(1000, 50), (0, 1e-6), (0, 1e12), (1.7e9, 1)])
-def test_any_units_do(net: Any, mean: float, std: float) -> None:
+def test_targets_of_any_scale_are_learned(net: Any, mean: float, std: float) -> None:
     rows = table(mean, std)
     model = trained(rows, net)
-    assert explained(model, rows) > 0.8
+    assert compute_r2(model, rows) > 0.8
     errors = model.predict(rows).ravel() - rows["y"].to_numpy()
     figures = model.evaluate(rows)
     assert figures["mse"] == pytest.approx((errors**2).mean(), rel=1e-6)
@@ -53,7 +53,7 @@ def test_any_units_do(net: Any, mean: float, std: float) -> None:
 
 
 @pytest.mark.parametrize("loss", [nn.MSE(), nn.MAE(), nn.Huber(2.0)], ids=repr)
-def test_units_change_nothing_but_the_units(loss: nn.Loss) -> None:
+def test_rescaling_targets_rescales_predictions(loss: nn.Loss) -> None:
     """Powers of two are exact: the same net comes out, and the loss is that of the data's units."""
     wider = nn.Huber(2.0 * 1024) if isinstance(loss, nn.Huber) else loss
     one, other = trained(table(), loss=loss), trained(table(0, 1024), loss=wider)
@@ -62,14 +62,14 @@ def test_units_change_nothing_but_the_units(loss: nn.Loss) -> None:
     assert other.history[-1]["loss"] == pytest.approx(unit * one.history[-1]["loss"], rel=1e-2)
 
 
-def test_several_targets_have_a_scale_each() -> None:
+def test_each_target_is_standardized_separately() -> None:
     y = np.stack([1e6 + 1e4 * X[:, 0], 0.01 * X[:, 1]], axis=1)
     rows = table().drop(["y"]).append_column("y", pa.array(y.tolist()))
     errors = trained(rows).predict(rows) - y
     assert (errors.var(axis=0) < 0.3 * y.var(axis=0)).all()
 
 
-def test_it_can_be_switched_off_and_leaves_bounded_networks_alone() -> None:
+def test_standardization_is_optional_and_skips_bounded_outputs() -> None:
     rows = table(3.0, 0.5)
     plain = trained(rows, spec=replace(ARRAY, standardize_target=False))
     assert plain.model.loss == nn.MSE()
@@ -80,7 +80,7 @@ def test_it_can_be_switched_off_and_leaves_bounded_networks_alone() -> None:
     assert bounded.predict(rows).min() >= 0
 
 
-def test_a_model_keeps_its_scale_when_it_is_saved_trained_further_or_one_of_several(tmp_path: Path) -> None:
+def test_target_scale_survives_saving_fine_tuning_and_ensembling(tmp_path: Path) -> None:
     rows, others = table(1000, 50), table(5000, 10)
     first, second = trained(rows), trained(others)
     first.save(str(tmp_path / "model"))
@@ -93,19 +93,27 @@ def test_a_model_keeps_its_scale_when_it_is_saved_trained_further_or_one_of_seve
     np.testing.assert_allclose(both.predict(rows), mean, rtol=1e-5)
 
 
-def test_a_small_network_learns_the_values_of_a_large_one() -> None:
+def test_distillation_learns_large_targets() -> None:
     rows = table(1000, 50)
-    found = distill(trained(rows, SMALL), rows, "mlp", training=TRAINING, strategy="tree_aggregate", workers=1)
-    assert explained(found.model, rows) > 0.8
+    result = distill(trained(rows, SMALL), rows, "mlp", training=TRAINING, strategy="tree_aggregate", workers=1)
+    assert compute_r2(result.model, rows) > 0.8
 
 
 @pytest.mark.parametrize("net", ["mlp", SMALL], ids=["mlp", "tabular"])
-def test_other_runtimes_give_the_same_values(net: Any, tmp_path: Path) -> None:
+def test_onnx_export_preserves_large_targets(net: Any, tmp_path: Path) -> None:
     runtime = pytest.importorskip("onnxruntime")
     rows = table(1e9, 1)
     model = trained(rows, net, training=Training(epochs=2))
     model.save_onnx(str(tmp_path / "model.onnx"))
     session = runtime.InferenceSession(str(tmp_path / "model.onnx"), providers=["CPUExecutionProvider"])
     features = {"x": X} if net == "mlp" else {"a": X[:, :1], "b": X[:, 1:2]}
-    (found,) = session.run(None, {name: x.astype(np.float32) for name, x in features.items()})
-    np.testing.assert_allclose(found - 1e9, model.predict(rows) - 1e9, atol=1e-3)
+    (result,) = session.run(None, {name: x.astype(np.float32) for name, x in features.items()})
+    np.testing.assert_allclose(result - 1e9, model.predict(rows) - 1e9, atol=1e-3)
+
+
+@pytest.mark.parametrize("net", ["mlp", SMALL], ids=["mlp", "tabular"])
+def test_r2_is_precise_for_targets_with_a_large_offset(net: Any) -> None:
+    rows = table(1.7e9, 1)
+    model = trained(rows, net, metrics=["r2"], valid=rows, training=Training(epochs=1, batch_size=10))
+    assert model.evaluate(rows)["r2"] == pytest.approx(compute_r2(model, rows), rel=1e-5)
+    assert model.history[-1]["val_r2"] == pytest.approx(compute_r2(model, rows), rel=1e-5)

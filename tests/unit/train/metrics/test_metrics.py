@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from sparkdl import nn
 from sparkdl.nn import MSE as MSELoss
 from sparkdl.nn import BinaryCrossEntropy, SoftmaxCrossEntropy
 from sparkdl.train.metrics import (
@@ -29,56 +30,60 @@ from sparkdl.train.metrics import (
 )
 
 
-def figure(metric: Metric, pred: Any, y: Any, w: Any = None) -> Any:
+def compute_metric(metric: Metric, pred: Any, y: Any, w: Any = None) -> Any:
     pred, y = np.asarray(pred), np.asarray(y)
     acc = np.zeros(metric.size(pred.shape[1:]))
     metric.update(acc, pred, pred, y, np.ones(len(y)) if w is None else np.asarray(w, float))
     return metric.result(acc)
 
 
-def classified(rows: int = 200, classes: int = 4) -> tuple[Any, Any, Any]:
+def make_predictions(rows: int = 200, classes: int = 4) -> tuple[Any, Any, Any]:
     rng = np.random.default_rng((rows, classes))
     pred = rng.dirichlet(np.ones(classes), rows).astype(np.float32)
     y = np.where(rng.random(rows) < 0.4, pred.argmax(1), rng.integers(0, classes, rows))
     return pred, y, rng.uniform(0.5, 2, rows)
 
 
-def test_accuracy() -> None:
+def test_accuracy_counts_correct_predictions() -> None:
     pred = [[0.7, 0.2, 0.1], [0.1, 0.1, 0.8], [0.3, 0.3, 0.4], [0.4, 0.4, 0.2]]
-    assert figure(Accuracy(), pred, [0, 1, 2, 0]) == 0.75  # of two equal classes the first is meant
-    assert figure(Accuracy(), pred, [0, 1, 2, 1], [1, 2, 3, 4]) == (1 + 3) / 10
+    assert compute_metric(Accuracy(), pred, [0, 1, 2, 0]) == 0.75  # of two equal classes the first is meant
+    assert compute_metric(Accuracy(), pred, [0, 1, 2, 1], [1, 2, 3, 4]) == (1 + 3) / 10
 
 
-def test_accuracy_of_one_probability_a_row() -> None:
-    assert figure(Accuracy(), [[0.6], [0.4], [0.9], [0.5]], [1, 1, 0, 0]) == 0.5
+def test_accuracy_thresholds_a_single_output() -> None:
+    assert compute_metric(Accuracy(), [[0.6], [0.4], [0.9], [0.5]], [1, 1, 0, 0]) == 0.5
 
 
-def test_log_loss() -> None:
+def test_log_loss_matches_its_formula() -> None:
     pred, y, w = [[0.5, 0.25, 0.25], [0.1, 0.1, 0.8], [1.0, 0.0, 0.0]], [0, 2, 1], [1, 2, 1]
     least = np.finfo(np.float64).eps  # a wrong certainty costs much, not everything
-    assert figure(LogLoss(), pred, y, w) == pytest.approx(-(np.log(0.5) + 2 * np.log(0.8) + np.log(least)) / 4)
-    assert figure(LogLoss(), [[0.8], [0.4]], [1, 0]) == pytest.approx(-(np.log(0.8) + np.log(0.6)) / 2)
+    assert compute_metric(LogLoss(), pred, y, w) == pytest.approx(-(np.log(0.5) + 2 * np.log(0.8) + np.log(least)) / 4)
+    assert compute_metric(LogLoss(), [[0.8], [0.4]], [1, 0]) == pytest.approx(-(np.log(0.8) + np.log(0.6)) / 2)
 
 
-def test_top_k() -> None:
+def test_top_k_counts_true_class_among_the_best() -> None:
     sklearn = pytest.importorskip("sklearn.metrics")
-    pred, y, w = classified()
+    pred, y, w = make_predictions()
     for k in (1, 2, 3):
         expected = sklearn.top_k_accuracy_score(y, pred, k=k, sample_weight=w, labels=range(4))
-        assert figure(TopKAccuracy(k), pred, y, w) == pytest.approx(expected, rel=1e-12)
+        assert compute_metric(TopKAccuracy(k), pred, y, w) == pytest.approx(expected, rel=1e-12)
 
 
-def test_top_1_is_accuracy_even_among_equals() -> None:
+def test_top_1_equals_accuracy_with_ties() -> None:
     pred = np.array([[0.4, 0.4, 0.2], [0.4, 0.4, 0.2], [1 / 3, 1 / 3, 1 / 3]])
-    assert figure(TopKAccuracy(1), pred, [0, 1, 2]) == figure(Accuracy(), pred, [0, 1, 2]) == pytest.approx(1 / 3)
-    assert figure(TopKAccuracy(1), [[0.8], [0.3]], [1, 1]) == 0.5
+    assert (
+        compute_metric(TopKAccuracy(1), pred, [0, 1, 2])
+        == compute_metric(Accuracy(), pred, [0, 1, 2])
+        == pytest.approx(1 / 3)
+    )
+    assert compute_metric(TopKAccuracy(1), [[0.8], [0.3]], [1, 1]) == 0.5
 
 
 def test_nan_is_never_a_hit() -> None:
-    assert figure(TopKAccuracy(2), [[np.nan] * 3, [0.2, np.nan, 0.8]], [0, 2]) == 0.5
+    assert compute_metric(TopKAccuracy(2), [[np.nan] * 3, [0.2, np.nan, 0.8]], [0, 2]) == 0.5
 
 
-def test_top_k_must_be_able_to_fail() -> None:
+def test_top_k_rejects_k_covering_all_classes() -> None:
     with pytest.raises(ValueError, match="always 1"):
         TopKAccuracy(3).size((3,))
     with pytest.raises(ValueError, match="k >= 1"):
@@ -87,9 +92,9 @@ def test_top_k_must_be_able_to_fail() -> None:
 
 @pytest.mark.parametrize("average", ["macro", "micro", "binary"])
 @pytest.mark.parametrize("weighted", [False, True])
-def test_precision_recall_f1(average: Any, weighted: bool) -> None:
+def test_precision_recall_and_f1_match_reference(average: Any, weighted: bool) -> None:
     sklearn = pytest.importorskip("sklearn.metrics")
-    pred, y, w = classified(classes=2 if average == "binary" else 5)
+    pred, y, w = make_predictions(classes=2 if average == "binary" else 5)
     w = w if weighted else np.ones(len(y))
     for ours, theirs in (
         (Precision, sklearn.precision_score),
@@ -97,20 +102,20 @@ def test_precision_recall_f1(average: Any, weighted: bool) -> None:
         (F1, sklearn.f1_score),
     ):
         expected = theirs(y, pred.argmax(1), average=average, sample_weight=w)
-        assert figure(ours(average), pred, y, w) == pytest.approx(expected, rel=1e-12), ours
+        assert compute_metric(ours(average), pred, y, w) == pytest.approx(expected, rel=1e-12), ours
 
 
-def test_macro_leaves_out_classes_that_do_not_occur_and_counts_a_missed_one_as_zero() -> None:
+def test_macro_average_skips_absent_classes() -> None:
     pred = np.eye(4)[[0, 0, 1, 0]]
     y = np.array([0, 0, 1, 2])  # 3 occurs nowhere; 2 is never predicted
-    assert figure(Precision(), pred, y) == pytest.approx((2 / 3 + 1 + 0) / 3)
-    assert figure(Recall(), pred, y) == pytest.approx((1 + 1 + 0) / 3)
+    assert compute_metric(Precision(), pred, y) == pytest.approx((2 / 3 + 1 + 0) / 3)
+    assert compute_metric(Recall(), pred, y) == pytest.approx((1 + 1 + 0) / 3)
 
 
-def test_one_probability_a_row_equals_two() -> None:
-    pred, y, w = classified(classes=2)
+def test_single_output_scores_like_two_columns() -> None:
+    pred, y, w = make_predictions(classes=2)
     for metric in (Precision(), Recall("binary"), F1("micro"), ConfusionMatrix(), AUC(), Accuracy()):
-        assert figure(metric, pred[:, 1:], y, w) == figure(metric, pred, y, w), metric
+        assert compute_metric(metric, pred[:, 1:], y, w) == compute_metric(metric, pred, y, w), metric
 
 
 def test_binary_average_needs_two_classes() -> None:
@@ -120,9 +125,13 @@ def test_binary_average_needs_two_classes() -> None:
         F1("weighted")  # type: ignore[arg-type]
 
 
-def test_confusion_matrix() -> None:
+def test_confusion_matrix_matches_reference() -> None:
     pred = np.eye(3)[[0, 1, 1, 2, 0]]
-    assert figure(ConfusionMatrix(), pred, [0, 1, 2, 2, 1], [1, 1, 2, 1, 3]) == [[1, 0, 0], [3, 1, 0], [0, 2, 1]]
+    assert compute_metric(ConfusionMatrix(), pred, [0, 1, 2, 2, 1], [1, 1, 2, 1, 3]) == [
+        [1, 0, 0],
+        [3, 1, 0],
+        [0, 2, 1],
+    ]
 
 
 @pytest.mark.parametrize(("spread", "rows"), [(1.0, 500), (8.0, 2000), (40.0, 300)])
@@ -138,42 +147,46 @@ def test_auc_is_within_its_bound(spread: float, rows: int) -> None:
     assert spread == 40 or metric.error_bound(acc) < 3e-3  # at 40 many probabilities round to 0 or 1
 
 
-def test_auc_by_counting_pairs() -> None:
+def test_auc_matches_pair_counting() -> None:
     score, y = np.array([0.1, 0.4, 0.4, 0.8, 0.9, 0.9]), np.array([0, 0, 1, 1, 0, 1])
     pairs = [float(a > b) + (a == b) / 2 for a in score[y == 1] for b in score[y == 0]]
-    assert figure(AUC(), score[:, None], y) == pytest.approx(np.mean(pairs))
-    assert figure(AUC(bins=2), [[0.2], [0.3]], [0, 1]) == 0.5  # both fall into one of two intervals
+    assert compute_metric(AUC(), score[:, None], y) == pytest.approx(np.mean(pairs))
+    assert compute_metric(AUC(bins=2), [[0.2], [0.3]], [0, 1]) == 0.5  # both fall into one of two intervals
 
 
-def test_auc_takes_certain_and_undefined_scores() -> None:
-    assert figure(AUC(), [[0.0], [1.0], [0.5], [np.nan]], [0, 1, 1, 0]) == 1.0
-    assert figure(AUC(), [[0.3], [0.6]], [1, 1]) == 0.5
+def test_auc_accepts_saturated_and_nan_scores() -> None:
+    assert compute_metric(AUC(), [[0.0], [1.0], [0.5], [np.nan]], [0, 1, 1, 0]) == 1.0
+    assert compute_metric(AUC(), [[0.3], [0.6]], [1, 1]) == 0.5
     with pytest.raises(ValueError, match="two classes"):
         AUC().size((3,))
 
 
 @pytest.mark.parametrize("shape", [(), (1,), (3,), (2, 3)])
-def test_errors_of_values(shape: tuple[int, ...]) -> None:
+def test_regression_metrics_match_reference(shape: tuple[int, ...]) -> None:
     sklearn = pytest.importorskip("sklearn.metrics")
     rng = np.random.default_rng(3)
     y = rng.standard_normal((50, *shape)) + 4
     pred, w = y.reshape(50, *(shape or (1,))) + 0.3 * rng.standard_normal((50, *(shape or (1,)))), rng.random(50)
     flat = y.reshape(50, -1), pred.reshape(50, -1)
-    assert figure(MeanSquaredError(), pred, y, w) == pytest.approx(sklearn.mean_squared_error(*flat, sample_weight=w))
-    assert figure(MeanAbsoluteError(), pred, y, w) == pytest.approx(sklearn.mean_absolute_error(*flat, sample_weight=w))
-    assert figure(R2(), pred, y, w) == pytest.approx(sklearn.r2_score(*flat, sample_weight=w))
+    assert compute_metric(MeanSquaredError(), pred, y, w) == pytest.approx(
+        sklearn.mean_squared_error(*flat, sample_weight=w)
+    )
+    assert compute_metric(MeanAbsoluteError(), pred, y, w) == pytest.approx(
+        sklearn.mean_absolute_error(*flat, sample_weight=w)
+    )
+    assert compute_metric(R2(), pred, y, w) == pytest.approx(sklearn.r2_score(*flat, sample_weight=w))
 
 
 def test_a_target_without_the_last_axis_is_not_broadcast() -> None:
-    assert figure(MeanSquaredError(), [[1.0], [2.0]], [0.0, 1.0]) == 1.0
+    assert compute_metric(MeanSquaredError(), [[1.0], [2.0]], [0.0, 1.0]) == 1.0
     with pytest.raises(ValueError, match="reshape"):
-        figure(MeanSquaredError(), [[1.0], [2.0]], [[0.0, 1.0], [0.0, 1.0]])
+        compute_metric(MeanSquaredError(), [[1.0], [2.0]], [[0.0, 1.0], [0.0, 1.0]])
 
 
-def test_r2_of_constant_targets() -> None:
-    assert figure(R2(), [[0.1]] * 3, [0.1] * 3) == 1.0
-    assert figure(R2(), [[0.1], [0.1], [0.2]], [0.1] * 3) == 0.0
-    assert figure(R2(), [[1e6 + 1], [1e6 + 2], [1e6 + 3]], [1e6 + 1, 1e6 + 2, 1e6 + 3]) == 1.0
+def test_r2_of_constant_targets_is_zero_or_one() -> None:
+    assert compute_metric(R2(), [[0.1]] * 3, [0.1] * 3) == 1.0
+    assert compute_metric(R2(), [[0.1], [0.1], [0.2]], [0.1] * 3) == 0.0
+    assert compute_metric(R2(), [[1e6 + 1], [1e6 + 2], [1e6 + 3]], [1e6 + 1, 1e6 + 2, 1e6 + 3]) == 1.0
 
 
 def softmax_batch() -> tuple[Any, Any]:
@@ -221,7 +234,7 @@ def test_ignored_rows_count_as_rows_only() -> None:
     np.testing.assert_allclose(whole, kept, rtol=1e-12)
 
 
-def test_one_logit() -> None:
+def test_single_logit_supports_classification_metrics() -> None:
     z, y = np.array([[2.0], [-1.0], [0.5], [-3.0]]), np.array([1.0, 1.0, 0.0, 0.0])
     metrics = MetricSet(BinaryCrossEntropy(), (Accuracy(), F1("binary"), AUC(), MeanSquaredError()), (1,))
     acc = metrics.zeros()
@@ -233,7 +246,7 @@ def test_one_logit() -> None:
     assert results["mse"] == pytest.approx(((p - y) ** 2).mean())
 
 
-def test_each_of_several_yes_or_no_labels_is_a_row_to_class_metrics() -> None:
+def test_multilabel_metrics_count_each_label() -> None:
     z, y = np.array([[2.0, -2.0], [1.0, 1.0]]), np.array([[1, 0], [0, 1]])
     metrics = MetricSet(BinaryCrossEntropy(), (Accuracy(), ConfusionMatrix()), (2,))
     acc = metrics.zeros()
@@ -243,7 +256,7 @@ def test_each_of_several_yes_or_no_labels_is_a_row_to_class_metrics() -> None:
     assert results["confusion_matrix"] == [[1, 2], [0, 3]]
 
 
-def test_no_weight_gives_no_figures_rather_than_nan() -> None:
+def test_zero_total_weight_gives_empty_results() -> None:
     metrics = MetricSet(SoftmaxCrossEntropy(), (Accuracy(), F1()), (3,))
     acc = metrics.zeros()
     metrics.update(acc, np.zeros((0, 3)), np.zeros(0, int), None)
@@ -271,7 +284,7 @@ def test_small_integer_labels_do_not_overflow() -> None:
         (SoftmaxCrossEntropy(), (Accuracy(),), (4, 3), r"shape \(K,\)"),
     ],
 )
-def test_metrics_that_do_not_go_with_the_model(loss: Any, metrics: Any, shape: Any, message: str) -> None:
+def test_incompatible_metrics_are_rejected(loss: Any, metrics: Any, shape: Any, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         MetricSet(loss, metrics, shape)
 
@@ -280,7 +293,7 @@ def test_averages_differ_in_name() -> None:
     assert [Precision().name, Recall("micro").name, TopKAccuracy(3).name] == ["precision", "recall_micro", "top_3"]
 
 
-def test_default_metrics() -> None:
+def test_default_metrics_follow_the_loss() -> None:
     assert default_metrics(SoftmaxCrossEntropy()) == default_metrics(BinaryCrossEntropy()) == (Accuracy(),)
     assert default_metrics(MSELoss()) == (MeanSquaredError(), MeanAbsoluteError())
 
@@ -293,15 +306,28 @@ def test_metric_set_pickles_small() -> None:
 
 
 @pytest.mark.parametrize("name", METRICS)
-def test_metrics_as_data(name: str) -> None:
+def test_metrics_round_trip_through_the_codec(name: str) -> None:
     metric = decode_metric(name)
     assert decode_metric(encode_metric(metric)) == metric
 
 
-def test_metric_arguments_as_data() -> None:
+def test_metric_arguments_are_decoded_and_validated() -> None:
     assert decode_metric({"kind": "top_k", "k": 3}) == TopKAccuracy(3)
     assert encode_metric(F1("micro")) == {"kind": "f1", "average": "micro"}
     with pytest.raises(ValueError, match="Did you mean 'accuracy'"):
         decode_metric("acuracy")
     with pytest.raises(ValueError, match="unexpected keyword"):
         decode_metric({"kind": "auc", "bin": 3})
+
+
+@pytest.mark.parametrize("outputs", [1, 2])
+def test_confident_float32_predictions_keep_their_precision(outputs: int) -> None:
+    def evaluate(logits: list[float], labels: list[int]) -> dict[str, float]:
+        loss = nn.BinaryCrossEntropy() if outputs == 1 else nn.SoftmaxCrossEntropy()
+        metrics = MetricSet(loss, (AUC(), LogLoss()), (outputs,))
+        z = np.array([[0, logit] for logit in logits], np.float32)[:, -outputs:]
+        metrics.update(acc := metrics.zeros(), z, np.array(labels), None)
+        return metrics.results(acc)
+
+    assert evaluate([15.7, 15.8], [0, 1])["auc"] == 1
+    assert evaluate([22.0], [0])["log_loss"] == pytest.approx(22, rel=1e-6)

@@ -1,4 +1,4 @@
-"""Metrics of values: how far predictions lie from their targets."""
+"""Regression metrics."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from sparkdl.train.metrics.base import Metric, ratio
 
 __all__ = ["R2", "MeanAbsoluteError", "MeanSquaredError"]
 
-CONSTANT = 1e-12  # targets whose variance is below this share of their mean square are constant to rounding
+MIN_RELATIVE_VARIANCE = 1e-12  # a variance below this fraction of the mean square is rounding error
 
 
 @dataclass(frozen=True)
 class MeanSquaredError(Metric):
-    """Mean over rows, by weight, of the mean squared error of a row's entries."""
+    """Mean squared error, averaged over outputs and weighted by sample weight."""
 
     target = "values"
 
@@ -29,7 +29,7 @@ class MeanSquaredError(Metric):
         return 2
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
-        acc += w @ (_errors(pred, y) ** 2).mean(axis=1), w.sum()
+        acc += w @ (_compute_errors(pred, y) ** 2).mean(axis=1), w.sum()
 
     def result(self, acc: Array) -> float:
         return ratio(acc[0], acc[1])
@@ -37,7 +37,7 @@ class MeanSquaredError(Metric):
 
 @dataclass(frozen=True)
 class MeanAbsoluteError(Metric):
-    """Mean over rows, by weight, of the mean absolute error of a row's entries."""
+    """Mean absolute error, averaged over outputs and weighted by sample weight."""
 
     target = "values"
 
@@ -49,7 +49,7 @@ class MeanAbsoluteError(Metric):
         return 2
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
-        acc += w @ np.abs(_errors(pred, y)).mean(axis=1), w.sum()
+        acc += w @ np.abs(_compute_errors(pred, y)).mean(axis=1), w.sum()
 
     def result(self, acc: Array) -> float:
         return ratio(acc[0], acc[1])
@@ -57,9 +57,10 @@ class MeanAbsoluteError(Metric):
 
 @dataclass(frozen=True)
 class R2(Metric):
-    """1 - sum w (y - pred)^2 / sum w (y - mean y)^2 for each entry of a row, then their plain mean.
+    """Coefficient of determination, 1 - sum w (y - pred)^2 / sum w (y - mean y)^2, averaged over outputs.
 
-    An entry whose targets are constant to rounding scores 1 where it is met exactly, else 0.
+    An output with constant targets scores 1 if it is predicted exactly and 0 otherwise. Without target standardization,
+    targets whose standard deviation is below 1e-6 of their mean count as constant.
     """
 
     target = "values"
@@ -72,7 +73,7 @@ class R2(Metric):
         return 1 + 3 * math.prod(out_shape)
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
-        errors = _errors(pred, y)
+        errors = _compute_errors(pred, y)
         t = y.reshape(errors.shape).astype(np.float64)
         acc[0] += w.sum()
         acc[1:] += np.concatenate([w @ t, w @ t**2, w @ errors**2])
@@ -82,12 +83,12 @@ class R2(Metric):
             return 0.0
         mean, square, residual = acc[1:].reshape(3, -1) / acc[0]
         variance = square - mean**2
-        constant = variance <= CONSTANT * square
+        constant = variance <= MIN_RELATIVE_VARIANCE * square
         scores = 1 - residual / np.where(constant, 1.0, variance)
         return float(np.where(constant, residual == 0, scores).mean())
 
 
-def _errors(pred: Array, y: Array) -> Array:
-    """Differences pred - y as (N, D) float64. Both must have as many entries, so that nothing is broadcast."""
+def _compute_errors(pred: Array, y: Array) -> Array:
+    """Return pred - y as (N, D) float64. The sizes must match, so nothing is broadcast."""
     flat = pred.reshape(len(pred), -1).astype(np.float64)
     return flat - y.reshape(flat.shape)

@@ -23,14 +23,14 @@ from sparkdl.train.state import Run
 LAYOUT = Layout(Sequential([Dense(4), Dense(2)]).specs((3,)))
 
 
-def fresh(dtype: Any = np.float32, layout: Layout = LAYOUT) -> Run:
+def make_run(dtype: Any = np.float32, layout: Layout = LAYOUT) -> Run:
     params = np.zeros(layout.size, dtype)
     return Run(params, {"m": np.zeros_like(params), "t": np.zeros(1, np.int64)})
 
 
 def trained(step: int = 120, **logs: float) -> Run:
     """A run after one epoch of `step` updates."""
-    rng, run = np.random.default_rng(step), fresh()
+    rng, run = np.random.default_rng(step), make_run()
     run.params[:] = rng.standard_normal(run.params.size)
     run.opt_state["m"][:] = rng.standard_normal(run.params.size)
     run.opt_state["t"][:] = step
@@ -50,14 +50,14 @@ def names(folder: Path) -> list[str]:
     return sorted(p.name for p in folder.iterdir())
 
 
-def test_a_run_comes_back_bit_for_bit(tmp_path: Path) -> None:
+def test_restore_is_bitwise_identical(tmp_path: Path) -> None:
     run = trained()
     callbacks = Callbacks([EarlyStopping(patience=3)])
     callbacks.begin(run)
     callbacks.epoch_end(run, {"val_loss": 0.5})
     callbacks.collect(run)
     checkpoints(tmp_path).save(run)
-    back = fresh()
+    back = make_run()
     params = back.params
     assert checkpoints(tmp_path).restore(back) is True
     assert back.params is params  # in place: others may hold the vector
@@ -86,7 +86,7 @@ def test_a_run_comes_back_bit_for_bit(tmp_path: Path) -> None:
     back.epoch_metrics += 1  # all arrays are writable
 
 
-def test_the_files_of_a_checkpoint(tmp_path: Path) -> None:
+def test_checkpoint_consists_of_json_and_safetensors(tmp_path: Path) -> None:
     checkpoints(tmp_path, about={"settings": {"a": 1}}).save(trained())
     assert names(tmp_path) == ["step-00000120"]
     assert names(tmp_path / "step-00000120") == ["state.json", "state.safetensors"]
@@ -98,9 +98,9 @@ def test_the_files_of_a_checkpoint(tmp_path: Path) -> None:
     assert set(state["versions"]) == {"sparkdl", "numpy", "kernels"}
 
 
-def test_nothing_to_restore(tmp_path: Path) -> None:
-    assert checkpoints(tmp_path / "none").restore(fresh()) is False
-    assert checkpoints(tmp_path).restore(fresh()) is False
+def test_restore_returns_false_without_checkpoints(tmp_path: Path) -> None:
+    assert checkpoints(tmp_path / "none").restore(make_run()) is False
+    assert checkpoints(tmp_path).restore(make_run()) is False
     assert checkpoints(tmp_path).latest() is None
 
 
@@ -116,13 +116,13 @@ def flip(path: Path) -> None:
 
 @pytest.mark.parametrize("damage", [truncate, flip, Path.unlink], ids=["truncated", "flipped", "missing"])
 @pytest.mark.parametrize("name", ["state.safetensors", "state.json"])
-def test_a_damaged_checkpoint_is_passed_over(
+def test_corrupt_checkpoint_is_skipped(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, damage: Any, name: str
 ) -> None:
     for step in (120, 240):
         checkpoints(tmp_path).save(trained(step))
     damage(tmp_path / "step-00000240" / name)
-    run = fresh()
+    run = make_run()
     with caplog.at_level(logging.WARNING):
         assert checkpoints(tmp_path).restore(run) is True
     assert run.step == 120
@@ -130,7 +130,7 @@ def test_a_damaged_checkpoint_is_passed_over(
     assert "step-00000240 is damaged" in caplog.text
 
 
-def test_no_flipped_bit_of_the_state_is_believed(tmp_path: Path) -> None:
+def test_bit_flip_never_restores_a_wrong_state(tmp_path: Path) -> None:
     for step in (120, 240):
         checkpoints(tmp_path).save(trained(step))
     state = tmp_path / "step-00000240" / "state.json"
@@ -139,7 +139,7 @@ def test_no_flipped_bit_of_the_state_is_believed(tmp_path: Path) -> None:
     for at in range(0, len(whole), 7):
         for bit in (1, 1 << at % 8):
             state.write_bytes(whole[:at] + bytes([whole[at] ^ bit]) + whole[at + 1 :])
-            run = fresh()
+            run = make_run()
             checkpoints(tmp_path).restore(run)
             right = runs[run.step]  # where the seal itself was hit, the state is right
             assert (run.counters(), run.schedule_state) == (right.counters(), right.schedule_state)
@@ -147,43 +147,46 @@ def test_no_flipped_bit_of_the_state_is_believed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("key", ["schedule", "run", "history", "callbacks"])
-def test_a_state_without_a_part_is_damaged(tmp_path: Path, key: str) -> None:
+def test_state_with_a_missing_key_is_corrupt(tmp_path: Path, key: str) -> None:
     for step in (120, 240):
         checkpoints(tmp_path).save(trained(step))
     path = tmp_path / "step-00000240" / "state.json"
     path.write_text(json.dumps({k: v for k, v in json.loads(path.read_text()).items() if k not in (key, "crc32")}))
-    run = fresh()
+    run = make_run()
     assert checkpoints(tmp_path).restore(run) is True
     assert run.step == 120
 
 
-def test_only_damaged_checkpoints_are_as_good_as_none(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_restore_returns_false_if_all_are_corrupt(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     checkpoints(tmp_path).save(trained())
     truncate(tmp_path / "step-00000120" / "state.safetensors")
-    assert checkpoints(tmp_path).restore(fresh()) is False
+    assert checkpoints(tmp_path).restore(make_run()) is False
     assert "is damaged (the weights are damaged: their size is" in caplog.text
 
 
 @pytest.mark.parametrize(
     ("layers", "message"),
     [
-        ([Dense(4), Dense(3)], r"this one has dense_1/W \(4, 3\), it holds dense_1/W \(4, 2\)"),
-        ([Dense(4)], r"this one has no further parameter, it holds dense_1/W \(4, 2\)"),
-        ([Dense(4), Dense(2), Dense(2)], r"this one has dense_2/W \(2, 2\), it holds no further parameter"),
+        ([Dense(4), Dense(3)], r"the network expects dense_1/W \(4, 3\), but the file has dense_1/W \(4, 2\)"),
+        ([Dense(4)], r"the network expects no further parameter, but the file has dense_1/W \(4, 2\)"),
+        (
+            [Dense(4), Dense(2), Dense(2)],
+            r"the network expects dense_2/W \(2, 2\), but the file has no further parameter",
+        ),
     ],
 )
-def test_another_model_is_refused(tmp_path: Path, layers: Any, message: str) -> None:
+def test_different_model_is_rejected(tmp_path: Path, layers: Any, message: str) -> None:
     checkpoints(tmp_path).save(trained())
     layout = Layout(Sequential(layers).specs((3,)))
-    run = fresh(layout=layout)
+    run = make_run(layout=layout)
     with pytest.raises(ModelFormatError, match=message):
         checkpoints(tmp_path, layout=layout).restore(run)
     assert not run.params.any()
 
 
-def test_another_optimizer_or_dtype_is_refused(tmp_path: Path) -> None:
+def test_different_optimizer_or_dtype_is_rejected(tmp_path: Path) -> None:
     checkpoints(tmp_path).save(trained())
-    run = fresh()
+    run = make_run()
     run.opt_state["v"] = np.zeros(3)
     with pytest.raises(ModelFormatError, match=r"it holds no v, this run needs float64 \(3,\)"):
         checkpoints(tmp_path).restore(run)
@@ -191,43 +194,43 @@ def test_another_optimizer_or_dtype_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ModelFormatError, match=r"it holds float32 \(26,\) m, this run needs none"):
         checkpoints(tmp_path).restore(run)
     with pytest.raises(ModelFormatError, match=r"holds float32 \(26,\) params, this run needs float64 \(26,\)"):
-        checkpoints(tmp_path).restore(fresh(np.float64))
+        checkpoints(tmp_path).restore(make_run(np.float64))
 
 
-def test_a_newer_format_is_refused(tmp_path: Path) -> None:
+def test_newer_format_is_rejected(tmp_path: Path) -> None:
     checkpoints(tmp_path).save(trained())
     path = tmp_path / "step-00000120" / "state.json"
     state = json.loads(path.read_text())
     del state["crc32"]
     path.write_text(json.dumps(state | {"format_version": 3, "versions": {"sparkdl": "9.1"}}))
-    with pytest.raises(ModelFormatError, match=r"version 3, written by sparkdl 9\.1.*up to 2\. Upgrade"):
-        checkpoints(tmp_path).restore(fresh())
+    with pytest.raises(ModelFormatError, match=r"version 3, but .*up to 2\. Upgrade"):
+        checkpoints(tmp_path).restore(make_run())
 
 
-def test_other_kernels_are_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_different_kernels_log_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     pytest.importorskip("numba")
     with compiling(True):
         checkpoints(tmp_path).save(trained())
-        checkpoints(tmp_path).restore(fresh())
-    assert "bit for bit" not in caplog.text
+        checkpoints(tmp_path).restore(make_run())
+    assert "bitwise identical" not in caplog.text
     with compiling(False):
-        checkpoints(tmp_path).restore(fresh())
+        checkpoints(tmp_path).restore(make_run())
     assert re.search(r"written with kernels compiled \w+; with kernels NumPy the run goes on to", caplog.text)
 
 
-def test_checkpoints_from_before_kernels_were_noted(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_checkpoint_without_kernel_version_is_restored(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     checkpoints(tmp_path).save(trained())
     path = tmp_path / "step-00000120" / "state.json"
     state = json.loads(path.read_text())
     del state["versions"]["kernels"], state["crc32"]
     path.write_text(json.dumps(state))
-    assert checkpoints(tmp_path).restore(fresh()) is True
+    assert checkpoints(tmp_path).restore(make_run()) is True
     assert not [r for r in caplog.records if r.levelname == "WARNING"]
 
 
 def fit(kept: Checkpoints, epochs: int, steps: int) -> list[tuple[int, int]]:
     """(epoch, step) of every checkpoint that such a fit writes."""
-    run, saved = fresh(), []
+    run, saved = make_run(), []
     save = kept.save
 
     def noted(run: Run) -> None:
@@ -256,11 +259,11 @@ def fit(kept: Checkpoints, epochs: int, steps: int) -> list[tuple[int, int]]:
         ({"every_epochs": 1, "every_steps": 4}, [(1, 4), (2, 8), (3, 12)]),
     ],
 )
-def test_when_a_checkpoint_is_due(tmp_path: Path, options: Any, expected: Any) -> None:
+def test_checkpoints_follow_step_and_epoch_intervals(tmp_path: Path, options: Any, expected: Any) -> None:
     assert fit(checkpoints(tmp_path, **options), epochs=3, steps=4) == expected
 
 
-def test_the_last_ones_stay(tmp_path: Path) -> None:
+def test_keep_last_retains_recent_checkpoints(tmp_path: Path) -> None:
     kept = checkpoints(tmp_path, keep_last=2)
     for step in (10, 20, 30):
         kept.save(trained(step))
@@ -268,7 +271,7 @@ def test_the_last_ones_stay(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("resumed", [False, True])
-def test_the_best_one_stays(tmp_path: Path, resumed: bool) -> None:
+def test_keep_best_retains_the_best_checkpoint(tmp_path: Path, resumed: bool) -> None:
     options: dict[str, Any] = {"keep_last": 1, "keep_best": "val_accuracy"}
     kept = checkpoints(tmp_path, **options)
     for step, accuracy in ((10, 0.5), (20, 0.9), (30, math.nan), (40, 0.9), (50, 0.8)):
@@ -280,14 +283,14 @@ def test_the_best_one_stays(tmp_path: Path, resumed: bool) -> None:
     assert names(tmp_path) == ["step-00000020", "step-00000060"]
 
 
-def test_without_figures_there_is_no_best(tmp_path: Path) -> None:
+def test_keep_best_ignores_checkpoints_without_the_metric(tmp_path: Path) -> None:
     kept = checkpoints(tmp_path, keep_last=1, keep_best="val_loss")
     for step in (10, 20):
         kept.save(trained(step))
     assert names(tmp_path) == ["step-00000020"]
 
 
-def test_saving_sweeps_up_drafts_and_the_abandoned_future(tmp_path: Path) -> None:
+def test_save_deletes_temporary_folders_and_later_steps(tmp_path: Path) -> None:
     kept = checkpoints(tmp_path, keep_last=1)
     kept.save(trained(90))
     (tmp_path / ".step-00000020.abcd").mkdir()
@@ -296,12 +299,12 @@ def test_saving_sweeps_up_drafts_and_the_abandoned_future(tmp_path: Path) -> Non
     assert names(tmp_path) == ["notes", "step-00000030"]
 
 
-def test_the_same_step_is_written_anew(tmp_path: Path) -> None:
+def test_saving_a_step_again_overwrites_it(tmp_path: Path) -> None:
     kept, run = checkpoints(tmp_path), trained()
     kept.save(run)
     run.epoch = 2
     kept.save(run)
-    back = fresh()
+    back = make_run()
     kept.restore(back)
     assert (back.epoch, names(tmp_path)) == (2, ["step-00000120"])
 
@@ -310,7 +313,7 @@ def test_steps_sort_by_number_beyond_eight_digits(tmp_path: Path) -> None:
     kept = checkpoints(tmp_path)
     for step in (99_999_999, 100_000_000):
         kept.save(trained(step))
-    run = fresh()
+    run = make_run()
     kept.restore(run)
     assert run.step == 100_000_000
     assert len(names(tmp_path)) == 2
@@ -319,22 +322,22 @@ def test_steps_sort_by_number_beyond_eight_digits(tmp_path: Path) -> None:
 def test_finishing_after_a_restore_writes_nothing_new(tmp_path: Path) -> None:
     checkpoints(tmp_path).save(trained())
     before = (tmp_path / "step-00000120" / "state.json").stat().st_mtime_ns
-    kept, run = checkpoints(tmp_path), fresh()
+    kept, run = checkpoints(tmp_path), make_run()
     kept.restore(run)
     kept.finish(run)
     assert (tmp_path / "step-00000120" / "state.json").stat().st_mtime_ns == before
 
 
 @pytest.mark.parametrize("name", ["every_steps", "every_epochs", "keep_last"])
-def test_wrong_settings(tmp_path: Path, name: str) -> None:
+def test_invalid_arguments_are_rejected(tmp_path: Path, name: str) -> None:
     with pytest.raises(ConfigError, match=f"{name} must be an integer >= 1; got 0"):
         checkpoints(tmp_path, **{name: 0})
-    with pytest.raises(ConfigError, match="cannot tell whether more of 'gain'"):
+    with pytest.raises(ConfigError, match="cannot infer whether to minimize or maximize 'gain'"):
         checkpoints(tmp_path, keep_best="gain")
 
 
 class Full(LocalFiles):
-    """A disk on which so many bytes fit, by count of what lies there."""
+    """A file system with a fixed capacity in bytes."""
 
     def __init__(self, folder: Path, capacity: int) -> None:
         self.folder, self.capacity = folder, capacity
@@ -355,34 +358,32 @@ def large(step: int) -> Run:
     return run
 
 
-def test_old_checkpoints_go_first_where_there_is_no_room(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_full_disk_evicts_oldest_checkpoints(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     for capacity, kept in ((2_500_000, [20, 30]), (1_500_000, [30])):
         folder = tmp_path / str(capacity)
         saved = Checkpoints(Full(folder, capacity), str(folder), LAYOUT, keep_last=3)
         for step in (10, 20, 30):
             saved.save(large(step))
         assert names(folder) == [f"step-{step:08d}" for step in kept]
-        assert "there is no room for a further checkpoint" in caplog.text
+        assert "the disk is full: deleting checkpoint" in caplog.text
         larger = large(40)
         larger.strategy_state["memory"] = np.zeros(3_000_000, np.uint8)
         saved.save(larger)  # the last one does not go for nothing
         assert names(folder) == ["step-00000030"]
-        assert "training goes on without it: [Errno 28] No space left on device: '" in caplog.text
+        assert "training continues without it: [Errno 28] No space left on device: '" in caplog.text
 
 
-def test_too_little_room_is_told_before_the_start(tmp_path: Path) -> None:
+def test_insufficient_disk_space_fails_before_training(tmp_path: Path) -> None:
     saved = Checkpoints(Full(tmp_path, 1_200_000), str(tmp_path), LAYOUT)
     saved.begin(large(1))
     saved.save(large(1))
     saved.begin(large(2))  # the older one may go
     saved = Checkpoints(Full(tmp_path, 500_000), str(tmp_path / "other"), LAYOUT)
-    with pytest.raises(ConfigError, match=r"a checkpoint takes 1\.1 MB, but .*other has room for"):
+    with pytest.raises(ConfigError, match=r"a checkpoint takes 1\.1 MB, but .*other has .* MB free"):
         saved.begin(large(1))
 
 
-def test_a_folder_that_another_job_has_taken_over_is_left_alone(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_nothing_is_written_after_losing_the_lock(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with Lock(LocalFiles(), str(tmp_path / ".lock"), "it") as lock:
         saved = checkpoints(tmp_path, lock=lock)
         saved.save(trained(10))
@@ -392,32 +393,32 @@ def test_a_folder_that_another_job_has_taken_over_is_left_alone(
     assert [name for name in names(tmp_path) if name != ".lock"] == ["step-00000010"]
 
 
-def test_no_place_is_kept_for_damaged_checkpoints(tmp_path: Path) -> None:
-    """The one that a run goes on from stays, whatever lies between it and the next."""
+def test_corrupt_checkpoints_do_not_count_toward_keep_last(tmp_path: Path) -> None:
+    """The checkpoint that a run resumed from is kept even if corrupt ones follow it."""
     for step in (40, 45, 50):
         checkpoints(tmp_path, keep_last=3).save(trained(step))
     truncate(tmp_path / "step-00000045" / "state.json")
     truncate(tmp_path / "step-00000050" / "state.safetensors")
-    kept, run = checkpoints(tmp_path), fresh()
+    kept, run = checkpoints(tmp_path), make_run()
     assert kept.restore(run)
     kept.begin(run)
     kept.save(trained(60))
     assert names(tmp_path) == ["step-00000040", "step-00000060"]
 
 
-def test_a_run_from_the_start_compares_itself_with_no_other(tmp_path: Path) -> None:
+def test_fresh_run_ignores_scores_of_an_earlier_run(tmp_path: Path) -> None:
     checkpoints(tmp_path).save(trained(3, val_loss=0.1))
     kept = checkpoints(tmp_path, keep_last=1, keep_best="val_loss")
-    kept.begin(fresh())
+    kept.begin(make_run())
     for step, loss in ((10, 0.5), (20, 0.4), (30, 0.6)):
         kept.save(trained(step, val_loss=loss))
     assert names(tmp_path) == ["step-00000020", "step-00000030"]
 
 
-def test_a_step_that_was_half_replaced_is_found(tmp_path: Path) -> None:
+def test_partly_replaced_checkpoint_is_found(tmp_path: Path) -> None:
     checkpoints(tmp_path).save(trained(120))
     (tmp_path / "step-00000120").rename(tmp_path / ".step-00000120.old-0123abcd")
-    run = fresh()
+    run = make_run()
     assert checkpoints(tmp_path).restore(run) is True
     assert run.step == 120
     checkpoints(tmp_path).save(trained(130))

@@ -1,4 +1,4 @@
-"""Threads that share a minibatch: what they add up to is what one thread computes."""
+"""Splitting a minibatch across threads gives the single-threaded result."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ RNG = np.random.default_rng(5)
 
 
 @pytest.fixture(autouse=True)
-def however_little(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The nets of these tests are small: have them shared all the same."""
-    if "as_it_pays" not in request.fixturenames:
+def force_splitting(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Disable the work thresholds, so that small test networks are split too."""
+    if "default_thresholds" not in request.fixturenames:
         monkeypatch.setattr(threads_module, "LEAST_WORK", 0)
         monkeypatch.setattr(threads_module, "LEAST_REUSE", 0)
 
 
 @pytest.fixture
-def as_it_pays() -> None:
-    """Only what is worth it is shared."""
+def default_thresholds() -> None:
+    """Keep the default work thresholds."""
 
 
 def images(filters: int = 4) -> nn.Layer:
@@ -49,7 +49,7 @@ NETS = {
 
 @pytest.fixture(params=[2, 3])
 def threads(request: pytest.FixtureRequest) -> Iterator[Threads]:
-    """So many of them."""
+    """Provide a thread pool of the requested size."""
     made = Threads(request.param)
     yield made
     made.close()
@@ -77,7 +77,7 @@ class Batch:
 
 @pytest.mark.parametrize("kind", NETS)
 @pytest.mark.parametrize("first", [True, False])
-def test_threads_are_one_thread(kind: str, first: bool, threads: Threads) -> None:
+def test_gradients_match_single_thread(kind: str, first: bool, threads: Threads) -> None:
     batch = Batch.of(*NETS[kind])
     results = [batch.run(t, Ctx(train=True), first, start=0.25) for t in (Threads(1), threads)]
     (grad, sums, z), (shared, shared_sums, shared_z) = results
@@ -87,14 +87,14 @@ def test_threads_are_one_thread(kind: str, first: bool, threads: Threads) -> Non
     np.testing.assert_array_equal(batch.run(threads, Ctx(train=True), first, start=0.25)[0], shared)  # every time
 
 
-def test_outputs_are_those_of_one_thread(threads: Threads) -> None:
+def test_outputs_match_single_thread(threads: Threads) -> None:
     batch = Batch.of(*NETS["images"])
     expected = batch.model.outputs(batch.params, batch.x)
     np.testing.assert_allclose(threads.outputs(batch.model, batch.params, batch.x), expected, rtol=1e-12, atol=1e-14)
     assert threads.outputs(batch.model, batch.params, batch.x[:3]).shape == (3, 3)
 
 
-def test_a_few_rows_stay_with_one_thread(threads: Threads) -> None:
+def test_tiny_batch_is_not_split(threads: Threads) -> None:
     batch = Batch.of(*NETS["images"], rows=1)
     grad, sums, _ = batch.run(threads, Ctx(train=True))
     expected, expected_sums, _ = batch.run(Threads(1), Ctx(train=True))
@@ -102,8 +102,8 @@ def test_a_few_rows_stay_with_one_thread(threads: Threads) -> None:
     assert sums == expected_sums
 
 
-@pytest.mark.usefixtures("as_it_pays")
-def test_only_what_is_worth_it_is_shared(threads: Threads) -> None:
+@pytest.mark.usefixtures("default_thresholds")
+def test_batch_is_split_only_with_enough_work(threads: Threads) -> None:
     small, large = Batch.of(*NETS["images"]), Batch.of(images(64), (12, 12, 8), rows=64)
     wide = Batch.of(nn.Sequential([nn.Dense(2000), nn.Dense(2000), nn.Dense(3)]), (9,), rows=64)
     alone = [batch.run(Threads(1), Ctx(train=True))[0] for batch in (small, wide, large)]
@@ -117,11 +117,11 @@ def test_only_what_is_worth_it_is_shared(threads: Threads) -> None:
 @pytest.mark.parametrize("kind", ["images", "sequence"])
 def test_a_layer_is_reported_once_when_its_gradients_are_complete(kind: str, threads: Threads) -> None:
     batch = Batch.of(*NETS[kind])
-    heard: dict[int, list[tuple[str, Array]]] = {}
+    events: dict[int, list[tuple[str, Array]]] = {}
 
     def listener(grad: Array, key: int) -> Any:
         def ready(path: str) -> None:
-            heard.setdefault(key, []).append((path, grad.copy()))
+            events.setdefault(key, []).append((path, grad.copy()))
 
         return ready
 
@@ -130,15 +130,15 @@ def test_a_layer_is_reported_once_when_its_gradients_are_complete(kind: str, thr
         grad = np.zeros(layout.size)
         ctx = Ctx(train=True, exchange=Exchange(ready=listener(grad, key)))
         t.accumulate(batch.model, batch.params, grad, batch.x, batch.y, batch.w, ctx, first=True)
-        heard[key].append(("", grad))  # in the end everything is there
-    assert [path for path, _ in heard[0]] == [path for path, _ in heard[1]]
-    for (path, grad), (_, shared) in zip(heard[0], heard[1], strict=True):
+        events[key].append(("", grad))  # in the end everything is there
+    assert [path for path, _ in events[0]] == [path for path, _ in events[1]]
+    for (path, grad), (_, shared) in zip(events[0], events[1], strict=True):
         for s in layout.segments if not path else layout.trainable_segments:
             if not path or s.name.startswith(f"{path}/"):
                 np.testing.assert_allclose(shared[s.start : s.stop], grad[s.start : s.stop], rtol=1e-8, atol=1e-10)
 
 
-def test_workers_communicate_through_the_threads_once_for_each_sum(threads: Threads) -> None:
+def test_allreduce_is_called_once_per_sum(threads: Threads) -> None:
     """With another worker that holds the same rows, sums double and means stay."""
     batch = Batch.of(*NETS["images"])
     calls = []
@@ -156,8 +156,8 @@ def test_workers_communicate_through_the_threads_once_for_each_sum(threads: Thre
 
 
 @dataclass(frozen=True)
-class Picky(nn.Layer):
-    """y = x, unless it does not like a row: in the forward pass where x > 8, backward where x < -8."""
+class FailsOnLargeInput(nn.Layer):
+    """Identity layer that raises in the forward pass if x > 8, and in the backward pass if x < -8."""
 
     def out_shape(self, in_shape: tuple[int, ...]) -> tuple[int, ...]:
         return in_shape
@@ -175,9 +175,9 @@ class Picky(nn.Layer):
 
 @pytest.mark.parametrize(("value", "where"), [(9.0, "forward"), (-9.0, "backward")])
 @pytest.mark.parametrize("row", [0, 28])
-def test_what_one_thread_raises_ends_all(row: int, value: float, where: str, threads: Threads) -> None:
+def test_error_in_one_thread_stops_all(row: int, value: float, where: str, threads: Threads) -> None:
     after = [nn.Dense(4), nn.BatchNorm(), nn.Dense(3)]
-    batch = Batch.of(nn.Sequential([nn.Dense(5), Picky(), *after]), (5,))
+    batch = Batch.of(nn.Sequential([nn.Dense(5), FailsOnLargeInput(), *after]), (5,))
     batch.model.layout.views(batch.params)["dense_0/W"][...] = np.eye(5)
     batch.x[...] = np.clip(batch.x, -5, 5)
     batch.x[row, 2] = value
@@ -189,7 +189,7 @@ def test_what_one_thread_raises_ends_all(row: int, value: float, where: str, thr
     np.testing.assert_allclose(batch.run(threads, Ctx(train=True))[0], expected, rtol=1e-8, atol=1e-10)
 
 
-def test_an_interrupt_before_all_have_begun_leaves_nobody_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupt_during_startup_does_not_deadlock(monkeypatch: pytest.MonkeyPatch) -> None:
     batch, three = Batch.of(*NETS["images"]), Threads(3)
     assert three._pool is not None
     submit, begun = three._pool.submit, []
@@ -207,7 +207,7 @@ def test_an_interrupt_before_all_have_begun_leaves_nobody_waiting(monkeypatch: p
     three.close()
 
 
-def test_settings_of_the_caller_hold_in_all_threads(threads: Threads) -> None:
+def test_errstate_is_inherited_by_threads(threads: Threads) -> None:
     batch = Batch.of(*NETS["dense"])
     batch.x[:] = np.inf  # inf - inf in every thread
     with warnings.catch_warnings(), np.errstate(all="ignore"):
@@ -215,7 +215,7 @@ def test_settings_of_the_caller_hold_in_all_threads(threads: Threads) -> None:
         assert np.isnan(batch.run(threads, Ctx(train=True))[1].loss)
 
 
-def test_dropout_draws_for_each_thread_from_the_same_source(threads: Threads) -> None:
+def test_dropout_masks_are_reproducible_and_differ_by_thread(threads: Threads) -> None:
     batch = Batch.of(nn.Sequential([nn.Dropout(0.5), nn.Dense(3)]), (50,))
     batch.x[:] = 1
     runs = [batch.run(threads, Ctx(train=True, rng=np.random.default_rng(seed)))[2] for seed in (1, 1, 2)]
@@ -230,7 +230,7 @@ def test_without_threadpoolctl_there_is_one_thread(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize(("text", "count"), [(None, 1), ("1", 1), ("3", 3), ("", 1), ("0", 1), ("4,2", 4), ("many", 1)])
-def test_cores_are_what_the_environment_says(text: str | None, count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_core_count_follows_omp_num_threads(text: str | None, count: int, monkeypatch: pytest.MonkeyPatch) -> None:
     if text is None:
         monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     else:

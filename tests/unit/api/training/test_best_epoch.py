@@ -1,4 +1,4 @@
-"""The network for tables ends with the epoch whose mean prediction was best, whatever metrics were asked for."""
+"""The tabular preset selects the best epoch by the ensemble's prediction, for any requested metrics."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from sparkdl.train.metrics import AUC
 
 
 @pytest.mark.parametrize(("loss", "figure"), [(None, "log_loss"), (nn.MSE(), "mse")], ids=["classes", "values"])
-def test_the_best_epoch_is_that_of_the_mean_prediction(loss: nn.Loss | None, figure: str) -> None:
-    """Half of the labels are noise, which the members soon know by heart."""
+def test_best_epoch_is_selected_by_ensemble_prediction(loss: nn.Loss | None, figure: str) -> None:
+    """Half of the labels are noise, so the members overfit quickly."""
     rng = np.random.default_rng(0)
     x, z = rng.standard_normal((2, 400))
     y = np.where(rng.random(400) < 0.5, x > 0, rng.random(400) < 0.5).astype(np.int64)
@@ -29,6 +29,6 @@ def test_the_best_epoch_is_that_of_the_mean_prediction(loss: nn.Loss | None, fig
         training=sparkdl.Training(epochs=12, batch_size=32),
         workers=1,
     )
-    found = model.history[f"val_{figure}"]
-    assert min(found) < found[-1]
-    assert model.evaluate(valid, workers=1)[figure] == pytest.approx(min(found), rel=1e-4)
+    result = model.history[f"val_{figure}"]
+    assert min(result) < result[-1]
+    assert model.evaluate(valid, workers=1)[figure] == pytest.approx(min(result), rel=1e-4)

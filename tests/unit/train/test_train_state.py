@@ -1,4 +1,4 @@
-"""A run as named arrays and plain values, and back."""
+"""Snapshots of the training state."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from sparkdl.train.state import Run, RunState
 
 
-def a_run(at: float) -> Run:
+def make_run(at: float) -> Run:
     run = Run(np.full(5, at), {"velocity": np.full(3, at + 1), "t": np.array([int(at)])})
     run.epoch, run.step, run.step_in_epoch, run.epoch_rows, run.epoch_seconds = 2, 25, 5, 80, 1.5
     run.epoch_metrics = np.array([at, 7.0])
@@ -19,8 +19,8 @@ def a_run(at: float) -> Run:
     return run
 
 
-def test_a_run_goes_on_from_the_state_of_another() -> None:
-    one, other = a_run(1.0), a_run(2.0)
+def test_snapshot_round_trips() -> None:
+    one, other = make_run(1.0), make_run(2.0)
     params, velocity = other.params, other.opt_state["velocity"]
     arrays, values = one.state()
     other.restore(RunState({name: a.copy() for name, a in arrays.items()}, json.loads(json.dumps(values))))
@@ -32,12 +32,12 @@ def test_a_run_goes_on_from_the_state_of_another() -> None:
         np.testing.assert_array_equal(array, arrays[name], name)
 
 
-def test_what_only_the_driver_has_stays() -> None:
-    one, other = a_run(1.0), Run(np.zeros(5), stop_reason="mine", callback_state={"a": {}})
+def test_restore_keeps_driver_only_state() -> None:
+    one, other = make_run(1.0), Run(np.zeros(5), stop_reason="mine", callback_state={"a": {}})
     other.restore(one.state())
     assert (other.stop_reason, other.callback_state, len(other.history)) == ("mine", {"a": {}}, 0)
 
 
-def test_parameters_of_another_shape_are_refused() -> None:
+def test_restore_rejects_a_different_shape() -> None:
     with pytest.raises(ValueError, match="broadcast"):
-        Run(np.zeros(4)).restore(a_run(1.0).state())
+        Run(np.zeros(4)).restore(make_run(1.0).state())

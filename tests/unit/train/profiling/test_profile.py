@@ -13,7 +13,7 @@ from sparkdl.train.profiling.profile import Profile
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """A clock that stands still but for what a test adds to it."""
+    """Replace the clock with one that the test advances."""
     now = [0.0]
     monkeypatch.setattr(module.time, "perf_counter", lambda: now[0])
     return now
@@ -52,7 +52,7 @@ def test_profiles_of_workers_merge(clock: list[float]) -> None:
     assert first.to_dict()["workers > compute"]["calls"] == 2
 
 
-def test_a_span_ends_when_its_work_fails(clock: list[float]) -> None:
+def test_span_is_closed_on_exception(clock: list[float]) -> None:
     profile = Profile()
 
     def fail() -> None:
@@ -68,7 +68,7 @@ def test_a_span_ends_when_its_work_fails(clock: list[float]) -> None:
     assert "workers > compute" in profile.to_dict()
 
 
-def test_table(clock: list[float]) -> None:
+def test_table_lists_phases_and_layers(clock: list[float]) -> None:
     profile = Profile("driver")
     with profile.span("job"):
         with profile.span("broadcast"):
@@ -97,7 +97,7 @@ def test_table(clock: list[float]) -> None:
     assert phases[4].startswith("    broadcast")
 
 
-def test_an_empty_profile() -> None:
+def test_empty_profile_says_nothing_was_timed() -> None:
     assert Profile().table() == "profile: nothing was timed"
     assert Profile().to_dict() == {}
 

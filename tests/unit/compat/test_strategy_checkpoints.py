@@ -23,7 +23,7 @@ from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, ParameterServe
 
 GOLDEN = Path(__file__).resolve().parents[2] / "golden"
 VERSIONS = sorted(path.name for path in GOLDEN.iterdir() if path.is_dir() and path.name[0].isdigit())
-ROWS, EPOCHS, BROKEN_OFF = 48, 4, 2
+ROWS, EPOCHS, CHECKPOINT_EPOCH = 48, 4, 2
 
 MODES: dict[str, tuple[Strategy, int]] = {  # with the number of workers
     "allreduce": (AllReduce(), 2),
@@ -35,7 +35,7 @@ MODES: dict[str, tuple[Strategy, int]] = {  # with the number of workers
 
 
 def table() -> pa.Table:
-    """Three classes in the plane, by a formula: no generator's next version changes them."""
+    """Generate three classes from a formula, so that the rows do not depend on NumPy's generators."""
     at = np.arange(ROWS)
     label = at % 3
     x = np.stack([np.cos(label * 2.1) + np.sin(at * 1.7) / 3, np.sin(label * 2.1) + np.cos(at * 2.3) / 3])
@@ -58,7 +58,7 @@ def train(strategy: Strategy, workers: int, epochs: int, folder: Path) -> sparkd
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_a_model_loads_and_predicts_as_it_did(version: str) -> None:
+def test_old_model_predicts_the_same(version: str) -> None:
     model = sparkdl.load(str(GOLDEN / version / "model"))
     data = table()
     x = np.stack([data["a"].to_numpy(), data["b"].to_numpy()], 1)
@@ -68,15 +68,15 @@ def test_a_model_loads_and_predicts_as_it_did(version: str) -> None:
     assert len(model.history) == EPOCHS
 
 
-def test_a_model_of_a_table_loads_predicts_and_is_trained_on(tmp_path: Path) -> None:
-    """Columns of all kinds, written before numbers among quantiles had ranks. `no` is what it predicted then."""
+def test_old_tabular_model_predicts_and_can_be_fine_tuned(tmp_path: Path) -> None:
+    """The model predates rank-based quantile scaling. Column `no` holds its original predictions."""
     folder, rows = GOLDEN / "0.1.0/table", pq.read_table(GOLDEN / "0.1.0/table-rows.parquet")
     model = sparkdl.load(str(folder))
     np.testing.assert_allclose(model.predict(rows)[:, 0], rows["no"].to_numpy(), rtol=0, atol=1e-6)
     data = rows.append_column("y", pa.array(["no", "yes"] * (len(rows) // 2)))
     spec = sparkdl.DataSpec(model.data.spec.features, "y")
-    given: dict[str, Any] = {"optimizer": optim.SGD(1e-12), "training": sparkdl.Training(epochs=1)}
-    further = sparkdl.fit(data, "tabular", spec, weights=str(folder), workers=1, **given)
+    options: dict[str, Any] = {"optimizer": optim.SGD(1e-12), "training": sparkdl.Training(epochs=1)}
+    further = sparkdl.fit(data, "tabular", spec, weights=str(folder), workers=1, **options)
     np.testing.assert_allclose(further.predict(rows)[:, 0], rows["no"].to_numpy(), rtol=0, atol=1e-6)
     further.save(str(tmp_path / "further"))
     assert np.array_equal(sparkdl.load(str(tmp_path / "further")).predict(rows), further.predict(rows))
@@ -84,7 +84,7 @@ def test_a_model_of_a_table_loads_predicts_and_is_trained_on(tmp_path: Path) -> 
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("version", VERSIONS)
-def test_training_goes_on_from_a_checkpoint(version: str, mode: str, tmp_path: Path) -> None:
+def test_each_strategy_resumes_from_an_old_checkpoint(version: str, mode: str, tmp_path: Path) -> None:
     shutil.copytree(GOLDEN / version / mode, tmp_path / mode)
     model = train(*MODES[mode], EPOCHS, tmp_path / mode)
     assert model.history["epoch"] == list(range(1, EPOCHS + 1))
@@ -93,11 +93,11 @@ def test_training_goes_on_from_a_checkpoint(version: str, mode: str, tmp_path: P
 
 
 def write(folder: Path) -> None:
-    """What this version writes."""
+    """Write the golden files of the running version."""
     folder.mkdir()
     data: Any = table()
     for name, (strategy, workers) in MODES.items():
-        train(strategy, workers, BROKEN_OFF, folder / name)
+        train(strategy, workers, CHECKPOINT_EPOCH, folder / name)
         whole = train(strategy, workers, EPOCHS, folder / "whole")
         np.save(folder / f"{name}.npy", whole.params)
         shutil.rmtree(folder / "whole")

@@ -43,7 +43,7 @@ def saved(folder: Path, **changes: Any) -> str:
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
-def test_a_model_comes_back(tmp_path: Path, dtype: Any) -> None:
+def test_save_and_load_round_trip(tmp_path: Path, dtype: Any) -> None:
     before = state(params=state().params.astype(dtype), metrics=(Accuracy(), TopKAccuracy(2), F1("micro")))
     save_model(FILES, str(tmp_path / "model"), before)
     after = load_model(FILES, str(tmp_path / "model"))
@@ -56,19 +56,19 @@ def test_a_model_comes_back(tmp_path: Path, dtype: Any) -> None:
     assert abs((datetime.fromisoformat(after.created) - datetime.now().astimezone()).total_seconds()) < 60
 
 
-def test_a_full_disk_is_told_and_the_older_model_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_error_keeps_the_previous_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = saved(tmp_path)
 
     def full(self: LocalFiles, place: str, data: bytes) -> None:
         raise OSError(errno.ENOSPC, "No space left on device", place)
 
     monkeypatch.setattr(LocalFiles, "write_bytes", full)
-    with pytest.raises(TrainingError, match=r"The model takes \d kB, but .*/model has room for .* another folder"):
+    with pytest.raises(TrainingError, match=r"the model needs \d kB, but .*/model has .* another folder"):
         save_model(FILES, path, state(data={"new": 1}), overwrite=True)
     assert load_model(FILES, path).data == DATA
 
 
-def test_the_files_of_a_model(tmp_path: Path) -> None:
+def test_model_folder_has_the_documented_files(tmp_path: Path) -> None:
     path = Path(saved(tmp_path, created="2024-01-01T00:00:00+00:00"))
     assert sorted(p.name for p in path.iterdir()) == ["history.json", "model.json", "weights.safetensors"]
     assert [p.name for p in tmp_path.iterdir()] == ["model"]
@@ -84,7 +84,7 @@ def test_the_files_of_a_model(tmp_path: Path) -> None:
     assert json.loads((path / "history.json").read_text()) == [{"epoch": 1, "loss": 0.5, "val_loss": "inf"}]
 
 
-def test_an_existing_path_is_refused_unless_told_otherwise(tmp_path: Path) -> None:
+def test_existing_path_requires_overwrite(tmp_path: Path) -> None:
     path = saved(tmp_path)
     with pytest.raises(ConfigError, match="model exists"):
         save_model(FILES, path, state(data={"new": 1}))
@@ -99,7 +99,7 @@ def test_a_save_that_fails_leaves_nothing(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_no_model(tmp_path: Path) -> None:
+def test_missing_model_is_reported(tmp_path: Path) -> None:
     with pytest.raises(ModelFormatError, match=r"no model in .*nowhere: the folder does not exist"):
         load_model(FILES, str(tmp_path / "nowhere"))
     with pytest.raises(ModelFormatError, match=r"lacks model\.json, .*history\.json and holds nothing"):
@@ -112,8 +112,8 @@ def test_no_model(tmp_path: Path) -> None:
         load_model(FILES, path)
 
 
-def edited(folder: Path, **changes: Any) -> str:
-    """A model whose description has these entries; None takes one away."""
+def save_edited(folder: Path, **changes: Any) -> str:
+    """Save a model with these model.json entries changed. None removes an entry."""
     path = saved(folder)
     text = json.loads((Path(path) / "model.json").read_text()) | {"crc32": None} | changes
     (Path(path) / "model.json").write_text(json.dumps({k: v for k, v in text.items() if v is not None}))
@@ -123,22 +123,28 @@ def edited(folder: Path, **changes: Any) -> str:
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"format_version": 7, "sparkdl_version": "9.1"}, r"version 7, written by sparkdl 9\.1; .*up to 2\. Upgrade"),
+        ({"format_version": 7, "sparkdl_version": "9.1"}, r"version 7, but .*up to 2\. Upgrade"),
         ({"net": None}, r"cannot be read: model\.json has no 'net'"),
         ({"net": {"kind": "dance", "units": 3}}, "unknown kind 'dance'"),
-        ({"loss": "mse"}, "must be a table"),
+        ({"loss": 3}, "loss must be"),
         ({"metrics": ["acuracy"]}, "no metric 'acuracy'"),
-        ({"in_shape": [6]}, r"another model: where this one has dense_0/W \(6, 4\), it holds dense_0/W \(5, 4\)"),
-        ({"net": {"kind": "dense", "units": 3}}, r"this one has W \(5, 3\), it holds batch_norm_1/beta \(4,\)"),
+        (
+            {"in_shape": [6]},
+            r"another model: the network expects dense_0/W \(6, 4\), but the file has dense_0/W \(5, 4\)",
+        ),
+        (
+            {"net": {"kind": "dense", "units": 3}},
+            r"the network expects W \(5, 3\), but the file has batch_norm_1/beta \(4,\)",
+        ),
         ({"weights": {"size": 3, "crc32": 1}}, r"the contents are damaged: their size is \d+, not 3"),
     ],
 )
-def test_descriptions_that_do_not_fit(tmp_path: Path, changes: Any, message: str) -> None:
+def test_invalid_description_is_rejected(tmp_path: Path, changes: Any, message: str) -> None:
     with pytest.raises(ModelFormatError, match=message):
-        load_model(FILES, edited(tmp_path, **changes))
+        load_model(FILES, save_edited(tmp_path, **changes))
 
 
-def test_damaged_files(tmp_path: Path) -> None:
+def test_corrupt_files_are_rejected(tmp_path: Path) -> None:
     path = Path(saved(tmp_path))
     weights = (path / "weights.safetensors").read_bytes()
     (path / "weights.safetensors").write_bytes(weights[:-1] + bytes([weights[-1] ^ 1]))
@@ -152,36 +158,36 @@ def test_damaged_files(tmp_path: Path) -> None:
 
 @dataclass(frozen=True)
 class Twice(Tanh):
-    """A layer of the user's own."""
+    """A custom layer."""
 
 
 @dataclass(frozen=True)
 class Exactness(Accuracy):
-    """A metric of the user's own."""
+    """A custom metric."""
 
 
-def test_layers_of_one_s_own_are_read_again(tmp_path: Path) -> None:
+def test_custom_layers_round_trip(tmp_path: Path) -> None:
     model = Model(Sequential([Dense(3), Twice()]), SoftmaxCrossEntropy(), (5,))
     path = saved(tmp_path, model=model, params=model.init(np.random.default_rng(0)))
     assert load_model(FILES, path).model == model
-    with pytest.raises(ModelFormatError, match=r"cannot be read: .*Thrice is a class of your own, from the module"):
-        load_model(FILES, edited(tmp_path / "other", net={"kind": "my_layers:Thrice"}))
+    with pytest.raises(ModelFormatError, match=r"cannot be read: .*custom class 'Thrice' from the module"):
+        load_model(FILES, save_edited(tmp_path / "other", net={"kind": "my_layers:Thrice"}))
 
 
-def test_custom_metrics_do_not_spoil_a_save(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_custom_metrics_are_skipped_when_saving(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
         path = saved(tmp_path, metrics=(TopKAccuracy(2), Exactness()))
     assert "custom metrics are not saved with the model: accuracy" in caplog.text
     assert load_model(FILES, path).metrics == (TopKAccuracy(2),)
 
 
-def test_a_model_without_parameters(tmp_path: Path) -> None:
+def test_model_without_parameters_round_trips(tmp_path: Path) -> None:
     model = Model(Sequential([Tanh()]), SoftmaxCrossEntropy(), (3,))
     path = saved(tmp_path, model=model, params=np.zeros(0, np.float32))
     assert load_model(FILES, path).params.shape == (0,)
 
 
-def test_weights_alone_from_a_model_or_a_safetensors_file(tmp_path: Path) -> None:
+def test_load_weights_accepts_a_folder_or_file(tmp_path: Path) -> None:
     path = saved(tmp_path)
     tensors = {name: np.full(shape, 2.0) for name, shape in MODEL.layout.shapes().items()}
     save_file(tensors, tmp_path / "own.safetensors")
@@ -192,7 +198,7 @@ def test_weights_alone_from_a_model_or_a_safetensors_file(tmp_path: Path) -> Non
     assert (params == 2).all()
 
 
-def test_weights_that_cannot_be_taken(tmp_path: Path) -> None:
+def test_incompatible_weights_are_rejected(tmp_path: Path) -> None:
     params = np.zeros(MODEL.layout.size, np.float32)
     with pytest.raises(ModelFormatError, match=r"no weights in .*: .*weights\.safetensors does not exist"):
         load_weights(FILES, str(tmp_path), MODEL.layout, params)

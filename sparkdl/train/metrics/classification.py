@@ -1,4 +1,4 @@
-"""Metrics of classes: how often, and how, the predicted class is the right one."""
+"""Classification metrics."""
 
 from __future__ import annotations
 
@@ -30,16 +30,19 @@ AverageKind = Literal["macro", "micro", "binary"]
 
 
 class RankMetric(Metric):
-    """A metric that asks how many classes come before the right one, and no more of the predictions."""
+    """A metric that needs only the rank of the true class among the predicted probabilities."""
 
     @abstractmethod
     def update_ranks(self, acc: Array, ranks: Array, w: Array) -> None:
-        """As `update`, given for each row the classes that are more probable than y, or as probable and before it."""
+        """Add a batch to `acc` in place, given the 0-based rank of each row's true class (ties by index)."""
 
 
 @dataclass(frozen=True)
 class Accuracy(RankMetric):
-    """Share of the weight whose most probable class (the first of equals) is y; for a single column, p > 1/2 is 1."""
+    """Weighted fraction of rows whose most probable class is the true class.
+
+    Ties go to the lowest class index. A single output predicts class 1 if its probability exceeds 0.5.
+    """
 
     target = "classes"
 
@@ -48,11 +51,11 @@ class Accuracy(RankMetric):
         return "accuracy"
 
     def size(self, out_shape: Shape) -> int:
-        _num_classes(self, out_shape)
+        _count_classes(self, out_shape)
         return 2
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
-        acc += w @ (_decision(pred) == y), w.sum()
+        acc += w @ (_predict_classes(pred) == y), w.sum()
 
     def update_ranks(self, acc: Array, ranks: Array, w: Array) -> None:
         acc += w @ (ranks == 0), w.sum()
@@ -63,9 +66,10 @@ class Accuracy(RankMetric):
 
 @dataclass(frozen=True)
 class LogLoss(Metric):
-    """Mean of -log p_y, by weight: of the predicted probabilities, without what else a loss holds, such as smoothing.
+    """Weighted mean of -log p, where p is the predicted probability of the true class.
 
-    For a net with several members it is that of their mean prediction. p counts as at least the dtype's precision.
+    Unlike the training loss, it excludes label smoothing and scores an ensemble's mean prediction. Probabilities are
+    clipped below at the float64 machine epsilon.
     """
 
     target = "classes"
@@ -75,12 +79,12 @@ class LogLoss(Metric):
         return "log_loss"
 
     def size(self, out_shape: Shape) -> int:
-        _num_classes(self, out_shape)
+        _count_classes(self, out_shape)
         return 2
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
         p = np.where(y == 1, pred[:, 0], 1 - pred[:, 0]) if pred.shape[1] == 1 else pred[np.arange(len(y)), y]
-        acc += -(w @ np.log(np.maximum(p, np.finfo(pred.dtype).eps).astype(np.float64))), w.sum()
+        acc += -(w @ np.log(np.maximum(p.astype(np.float64), np.finfo(np.float64).eps))), w.sum()
 
     def result(self, acc: Array) -> float:
         return ratio(acc[0], acc[1])
@@ -88,7 +92,11 @@ class LogLoss(Metric):
 
 @dataclass(frozen=True)
 class TopKAccuracy(RankMetric):
-    """Share of the weight whose y is among the k most probable classes; of equals the first come first."""
+    """Weighted fraction of rows whose true class is among the k most probable classes.
+
+    Args:
+        k: Number of classes that count as a hit. Ties go to the lowest class index.
+    """
 
     target = "classes"
 
@@ -96,26 +104,27 @@ class TopKAccuracy(RankMetric):
 
     def __post_init__(self) -> None:
         if self.k < 1:
-            raise InvalidValueError(f"TopK needs an integer k >= 1; got {self.k}.")
+            raise InvalidValueError(f"TopKAccuracy needs an integer k >= 1; got {self.k}.")
 
     @property
     def name(self) -> str:
         return f"top_{self.k}"
 
     def size(self, out_shape: Shape) -> int:
-        if self.k >= _num_classes(self, out_shape):
+        if self.k >= _count_classes(self, out_shape):
             raise InvalidValueError(
-                f"TopK(k={self.k}) is always 1 for outputs of shape {out_shape}; choose a k below K."
+                f"TopKAccuracy(k={self.k}) is always 1 for outputs of shape {out_shape}. "
+                "Choose k below the number of classes."
             )
         return 2
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
         if pred.shape[1] == 1:
             pred = np.hstack([1 - pred, pred])
-        own = pred[np.arange(len(y)), y][:, None]
-        before = ~(pred <= own)  # also where either is NaN, so that a NaN is never a hit
-        before |= (pred == own) & (np.arange(pred.shape[1]) < y[:, None])
-        self.update_ranks(acc, before.sum(axis=1), w)
+        p_true = pred[np.arange(len(y)), y][:, None]
+        outranks = ~(pred <= p_true)  # also where either is NaN, so that a NaN is never a hit
+        outranks |= (pred == p_true) & (np.arange(pred.shape[1]) < y[:, None])
+        self.update_ranks(acc, outranks.sum(axis=1), w)
 
     def update_ranks(self, acc: Array, ranks: Array, w: Array) -> None:
         acc += w @ (ranks < self.k), w.sum()
@@ -126,7 +135,7 @@ class TopKAccuracy(RankMetric):
 
 @dataclass(frozen=True)
 class ConfusionMatrix(Metric):
-    """Weight of the rows of class i (first index) that were taken for class j, as K lists of K."""
+    """Weighted K x K confusion matrix as nested lists, indexed by true class and then by predicted class."""
 
     target = "classes"
 
@@ -135,10 +144,10 @@ class ConfusionMatrix(Metric):
         return "confusion_matrix"
 
     def size(self, out_shape: Shape) -> int:
-        return _num_classes(self, out_shape) ** 2
+        return _count_classes(self, out_shape) ** 2
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
-        acc += np.bincount(y * math.isqrt(len(acc)) + _decision(pred), w, len(acc))
+        acc += np.bincount(y * math.isqrt(len(acc)) + _predict_classes(pred), w, len(acc))
 
     def result(self, acc: Array) -> list[Any]:
         classes = math.isqrt(len(acc))
@@ -148,11 +157,7 @@ class ConfusionMatrix(Metric):
 
 @dataclass(frozen=True)
 class _PerClass(Metric):
-    """Scores from each class's weight of hits, of predictions, and of targets (3, K).
-
-    average="macro" is the plain mean over the classes that occur as target or prediction, "micro" takes the sums over
-    all classes, "binary" is the score of class 1 of two.
-    """
+    """Base of metrics computed from per-class sums of true positives, predictions and targets (3, K)."""
 
     target = "classes"
 
@@ -170,15 +175,15 @@ class _PerClass(Metric):
         return kind if self.average == "macro" else f"{kind}_{self.average}"
 
     def size(self, out_shape: Shape) -> int:
-        classes = _num_classes(self, out_shape)
+        classes = _count_classes(self, out_shape)
         if self.average == "binary" and classes != 2:
             raise InvalidValueError(
-                f'{self} is for two classes; outputs {out_shape} tell {classes}. Take average="macro".'
+                f'{self} is for two classes; outputs of shape {out_shape} have {classes}. Use average="macro".'
             )
         return 3 * classes
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
-        decision, classes = _decision(pred), len(acc) // 3
+        decision, classes = _predict_classes(pred), len(acc) // 3
         hits = decision == y
         acc[:classes] += np.bincount(y[hits], w[hits], classes)
         acc[classes : 2 * classes] += np.bincount(decision, w, classes)
@@ -196,12 +201,17 @@ class _PerClass(Metric):
 
     @abstractmethod
     def score(self, hits: float, predicted: float, actual: float) -> float:
-        """The score that these sums amount to."""
+        """Compute the score from the weights of true positives, predicted positives and actual positives."""
 
 
 @dataclass(frozen=True)
 class Precision(_PerClass):
-    """hits / predictions, averaged as `average` says ("macro", "micro", "binary")."""
+    """Precision: TP / (TP + FP).
+
+    Args:
+        average: "macro" averages over the classes that occur as a target or prediction, "micro" pools the counts of all
+            classes, and "binary" scores class 1 of two.
+    """
 
     def score(self, hits: float, predicted: float, actual: float) -> float:
         return ratio(hits, predicted)
@@ -209,7 +219,11 @@ class Precision(_PerClass):
 
 @dataclass(frozen=True)
 class Recall(_PerClass):
-    """hits / targets, averaged as `average` says ("macro", "micro", "binary")."""
+    """Recall: TP / (TP + FN).
+
+    Args:
+        average: "macro", "micro" or "binary", as for `Precision`.
+    """
 
     def score(self, hits: float, predicted: float, actual: float) -> float:
         return ratio(hits, actual)
@@ -217,7 +231,11 @@ class Recall(_PerClass):
 
 @dataclass(frozen=True)
 class F1(_PerClass):
-    """2 hits / (predictions + targets), averaged as `average` says ("macro", "micro", "binary")."""
+    """F1 score: 2 TP / (2 TP + FP + FN).
+
+    Args:
+        average: "macro", "micro" or "binary", as for `Precision`.
+    """
 
     def score(self, hits: float, predicted: float, actual: float) -> float:
         return ratio(2 * hits, predicted + actual)
@@ -225,12 +243,14 @@ class F1(_PerClass):
 
 @dataclass(frozen=True)
 class AUC(Metric):
-    """Area under the ROC curve of the probability of class 1 of two; 0.5 where one of them is absent.
+    """Area under the ROC curve for binary classification. It is 0.5 if only one class occurs.
 
-    The probability that a row of class 1 scores above one of class 0, ties counting half, from a histogram of each
-    class over `bins` equal intervals of the log-odds in [-16, 16]; what lies beyond joins the outermost, NaN the
-    lowest. Rows that share an interval count as ties, so the error is at most half the share of such pairs
-    (`error_bound`): for log-odds spread evenly over a range of r, 16 / (r bins).
+    The area is computed from per-class histograms of the log-odds, clipped to [-16, 16]; NaN falls in the lowest bin.
+    Rows in the same bin count as ties, so the error is at most half the fraction of tied pairs (`error_bound`). For
+    log-odds spread evenly over a range r, that is 16 / (r bins).
+
+    Args:
+        bins: Number of histogram bins.
     """
 
     target = "classes"
@@ -248,17 +268,18 @@ class AUC(Metric):
         return "auc"
 
     def size(self, out_shape: Shape) -> int:
-        if _num_classes(self, out_shape) != 2:
+        if _count_classes(self, out_shape) != 2:
             raise InvalidValueError(f"AUC is for two classes; outputs have shape {out_shape}.")
         return 2 * self.bins
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
         p = pred[:, -1].astype(np.float64)
+        q = pred[:, 0].astype(np.float64) if pred.shape[1] == 2 else 1 - p  # near p = 1, only column 0 is precise
         with np.errstate(divide="ignore", invalid="ignore"):
-            odds = np.clip(np.log(p) - np.log1p(-p), -self.LIMIT, self.LIMIT)
-        odds[np.isnan(odds)] = -self.LIMIT
-        place = np.minimum((odds + self.LIMIT) * (self.bins / (2 * self.LIMIT)), self.bins - 1)
-        acc += np.bincount(y * self.bins + place.astype(np.int64), w, len(acc))
+            log_odds = np.clip(np.log(p) - np.log(q), -self.LIMIT, self.LIMIT)
+        log_odds[np.isnan(log_odds)] = -self.LIMIT
+        bin_index = np.minimum((log_odds + self.LIMIT) * (self.bins / (2 * self.LIMIT)), self.bins - 1)
+        acc += np.bincount(y * self.bins + bin_index.astype(np.int64), w, len(acc))
 
     def result(self, acc: Array) -> float:
         negative, positive = acc.reshape(2, -1)
@@ -267,7 +288,7 @@ class AUC(Metric):
         return ratio(positive @ below, pairs) if pairs else 0.5
 
     def tells(self, acc: Array) -> bool:
-        """Rows of one class alone are in no order."""
+        """Return whether both classes occur among the accumulated rows."""
         negative, positive = acc.reshape(2, -1).sum(axis=1)
         return bool(negative and positive)
 
@@ -277,16 +298,16 @@ class AUC(Metric):
         return ratio(negative @ positive / 2, negative.sum() * positive.sum())
 
 
-def _num_classes(metric: Metric, out_shape: Shape) -> int:
-    """K of outputs (K,); 2 for (1,)."""
+def _count_classes(metric: Metric, out_shape: Shape) -> int:
+    """Return the number of classes for an output shape: K for (K,), and 2 for (1,)."""
     if len(out_shape) != 1:
         raise InvalidValueError(
-            f"{metric.name} takes outputs of shape (K,), one for each class; the net gives {out_shape}."
+            f"{metric.name} takes outputs of shape (K,), one per class; the network outputs {out_shape}."
         )
     return max(2, out_shape[0])
 
 
-def _decision(pred: Array) -> Array:
+def _predict_classes(pred: Array) -> Array:
     """Probabilities (N, K) or (N, 1) -> classes (N,)."""
     decision: Array = (pred[:, 0] > 0.5).astype(np.int64) if pred.shape[1] == 1 else pred.argmax(axis=1)
     return decision

@@ -1,4 +1,4 @@
-"""The second day: the same command again, with other settings, other data, other workers, or from an older model."""
+"""Resuming from checkpoints and fine-tuning saved models."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SPEC = sparkdl.DataSpec(features=("x",), label="y", standardize=True)
 
 
 def blobs(labels: str = "ab", rows: int = 60, shift: float = 0.0) -> pa.Table:
-    """Rows about a point of the plane for each label, far from the origin and of small spread."""
+    """Generate one tight 2-D cluster per label, far from the origin."""
     rng, at = np.random.default_rng(0), np.arange(rows) % len(labels)
     place = np.array([ord(label) - ord("a") for label in labels])[at]
     x = np.stack([np.cos(2.1 * place), np.sin(2.1 * place)], 1) + rng.normal(0, 0.2, (rows, 2))
@@ -33,9 +33,9 @@ def net(shape: nn.Shape, classes: int) -> nn.Layer:
     return nn.Sequential((nn.Dense(8), nn.Tanh(), nn.Dense(classes)))
 
 
-def fit(data: pa.Table | None = None, epochs: int = 3, **given: Any) -> sparkdl.TrainedModel:
-    given = {"optimizer": optim.Adam(0.03), "training": Training(epochs, batch_size=10), "workers": 2} | given
-    return sparkdl.fit(blobs() if data is None else data, given.pop("net", net), given.pop("spec", SPEC), **given)
+def fit(data: pa.Table | None = None, epochs: int = 3, **options: Any) -> sparkdl.TrainedModel:
+    options = {"optimizer": optim.Adam(0.03), "training": Training(epochs, batch_size=10), "workers": 2} | options
+    return sparkdl.fit(blobs() if data is None else data, options.pop("net", net), options.pop("spec", SPEC), **options)
 
 
 @pytest.fixture
@@ -43,17 +43,19 @@ def plan(tmp_path: Path) -> CheckpointPlan:
     return CheckpointPlan(str(tmp_path / "checkpoints"))
 
 
-def test_the_same_again_trains_nothing_and_says_so(plan: CheckpointPlan, caplog: pytest.LogCaptureFixture) -> None:
+def test_repeating_a_finished_fit_warns_and_trains_nothing(
+    plan: CheckpointPlan, caplog: pytest.LogCaptureFixture
+) -> None:
     first = fit(checkpoints=plan)
     assert first.updates == 18
     again = fit(checkpoints=plan)
     assert again.updates == 0
-    assert "nothing was trained: all 3 epochs were done before" in caplog.text
+    assert "nothing was trained: all 3 epochs were already complete" in caplog.text
     assert again.params.tobytes() == first.params.tobytes()
 
 
 @pytest.mark.parametrize(
-    ("changes", "told"),
+    ("changes", "message"),
     [
         ({"optimizer": optim.Adam(0.5)}, "optimizer.lr was 0.03, is 0.5."),
         ({"optimizer": optim.SGD(0.03)}, 'optimizer.name was "adam", is "sgd".'),
@@ -63,46 +65,46 @@ def test_the_same_again_trains_nothing_and_says_so(plan: CheckpointPlan, caplog:
             {"training": Training(3, batch_size=10, seed=1, mixup=0.1)},
             "seed was 0, is 1; training.mixup was absent, is",
         ),
-        ({"training": Training(2, batch_size=10)}, "it is in epoch 3, training.epochs is 2."),
+        ({"training": Training(2, batch_size=10)}, "is in epoch 3, but training.epochs is 2."),
         ({"loss": nn.SoftmaxCrossEntropy(label_smoothing=0.1)}, "loss.label_smoothing was 0.0, is 0.1."),
         ({"schedule": optim.Cosine()}, 'schedule.name was "constant", is "cosine".'),
         ({"strategy": ModelAveraging()}, 'strategy.name was "auto", is "model_averaging".'),
         ({"spec": replace(SPEC, standardize=False)}, "data.standardize was true, is false."),
         ({"net": lambda _, k: nn.Sequential((nn.Dense(8), nn.ReLU(), nn.Dense(k)))}, 'model.layers[1].kind was "tanh"'),
         ({"scale_lr": True}, "training.scale_lr was false, is true."),
-        ({"data": blobs(rows=62)}, "the data were 60 rows to train on and 0 to validate, are 62 rows"),
-        ({"data": blobs(shift=1e-3)}, "the data were 60 rows to train on and 0 to validate, are as many others."),
-        ({"data": blobs("abc")}, "are as many others"),
+        ({"data": blobs(rows=62)}, "from 60 training and 0 validation rows to 62 training"),
+        ({"data": blobs(shift=1e-3)}, "from 60 training and 0 validation rows to as many different rows."),
+        ({"data": blobs("abc")}, "as many different rows"),
     ],
     ids=lambda value: "-".join(value) if isinstance(value, dict) else "",
 )
-def test_a_checkpoint_of_another_run_is_no_result(
-    plan: CheckpointPlan, changes: dict[str, Any], told: str, tmp_path: Path
+def test_checkpoint_of_a_different_run_is_rejected(
+    plan: CheckpointPlan, changes: dict[str, Any], message: str, tmp_path: Path
 ) -> None:
     fit(checkpoints=plan)
     before = sorted(tmp_path.rglob("*"))
     with pytest.raises(ConfigError) as e:
         fit(checkpoints=plan, **changes)
-    assert told in str(e.value)
-    for remedy in ("another checkpoint.folder", 'checkpoint.resume = "never"', f'"{plan.folder}"'):
+    assert message in str(e.value)
+    for remedy in ("another checkpoint folder", 'resume="never"', f'"{plan.folder}"'):
         assert remedy in str(e.value)
     assert sorted(tmp_path.rglob("*")) == before
     assert fit(checkpoints=replace(plan, resume="never"), **changes).updates > 0
 
 
-def test_what_changes_no_weights_is_no_other_run(plan: CheckpointPlan) -> None:
+def test_resume_allows_changes_that_do_not_affect_weights(plan: CheckpointPlan) -> None:
     whole = fit(epochs=5)
     fit(checkpoints=plan)
     metrics = (sparkdl.train.METRICS["accuracy"](),)
     data = blobs().take(np.random.default_rng(1).permutation(60))
     training = Training(5, batch_size=10, validate_every=2, on_nonfinite="skip")
-    went_on = fit(data, checkpoints=plan, training=training, workers=3, strategy=AllReduce(), metrics=metrics)
-    assert went_on.updates == 12
-    np.testing.assert_allclose(went_on.params, whole.params, rtol=1e-4, atol=1e-5)
+    resumed = fit(data, checkpoints=plan, training=training, workers=3, strategy=AllReduce(), metrics=metrics)
+    assert resumed.updates == 12
+    np.testing.assert_allclose(resumed.params, whole.params, rtol=1e-4, atol=1e-5)
 
 
 class Interrupt(Callback):
-    """Breaks the fit off after so many updates."""
+    """Stops the fit after `steps` updates."""
 
     def __init__(self, steps: int) -> None:
         self.steps = steps
@@ -112,13 +114,13 @@ class Interrupt(Callback):
             run.stop("interrupted")
 
 
-def test_other_metrics_in_the_midst_of_an_epoch(plan: CheckpointPlan) -> None:
+def test_metrics_may_change_mid_epoch(plan: CheckpointPlan) -> None:
     fit(checkpoints=plan, callbacks=[Interrupt(8)])
     model = fit(checkpoints=plan, metrics=[sparkdl.train.METRICS["confusion_matrix"]()])
     assert (model.updates, len(model.history)) == (10, 3)
 
 
-def test_a_fit_that_was_stopped_by_a_rule_is_done_until_the_rule_allows_more(plan: CheckpointPlan) -> None:
+def test_early_stopped_fit_resumes_only_with_a_looser_rule(plan: CheckpointPlan) -> None:
     def stopping(*callbacks: Callback) -> sparkdl.TrainedModel:
         return fit(epochs=9, checkpoints=plan, callbacks=callbacks)
 
@@ -134,29 +136,29 @@ def test_a_fit_that_was_stopped_by_a_rule_is_done_until_the_rule_allows_more(pla
     assert len(stopping().history) == 9
 
 
-def test_going_on_from_another_folder_on_purpose(
+def test_explicit_resume_folder_allows_differences(
     plan: CheckpointPlan, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     fit(checkpoints=plan)
     further = CheckpointPlan(str(tmp_path / "further"), resume=plan.folder)
-    with pytest.raises(ConfigError, match=r"has 3 epochs behind it, and training\.epochs, .* is 3\. Raise it"):
+    with pytest.raises(ConfigError, match=r"has completed 3 epochs, and training\.epochs is 3\. Increase"):
         fit(checkpoints=further)
-    given: dict[str, Any] = {"epochs": 6, "checkpoints": further, "optimizer": optim.Adam(0.01)}
-    broken_off = fit(blobs(shift=5.0), **given, callbacks=[Interrupt(25)])
-    assert broken_off.updates == 7
+    options: dict[str, Any] = {"epochs": 6, "checkpoints": further, "optimizer": optim.Adam(0.01)}
+    interrupted = fit(blobs(shift=5.0), **options, callbacks=[Interrupt(25)])
+    assert interrupted.updates == 7
     assert "though optimizer.lr was 0.03, is 0.01" in caplog.text
-    assert "though the data were 60 rows" in caplog.text
-    assert fit(blobs(shift=5.0), **given).updates == 11  # with what was done, not from the other folder again
+    assert "though the data changed from 60" in caplog.text
+    assert fit(blobs(shift=5.0), **options).updates == 11  # with what was done, not from the other folder again
 
 
-def test_going_on_with_another_optimizer_and_schedule(plan: CheckpointPlan, tmp_path: Path) -> None:
+def test_explicit_resume_allows_a_new_optimizer_and_schedule(plan: CheckpointPlan, tmp_path: Path) -> None:
     fit(checkpoints=plan)
-    given: dict[str, Any] = {"optimizer": optim.SGD(0.01, momentum=0.9), "schedule": optim.OnPlateau("loss")}
-    assert fit(epochs=5, checkpoints=replace(plan, resume=plan.folder), **given).updates == 12
-    assert fit(epochs=6, checkpoints=plan, **given).updates == 6
+    options: dict[str, Any] = {"optimizer": optim.SGD(0.01, momentum=0.9), "schedule": optim.OnPlateau("loss")}
+    assert fit(epochs=5, checkpoints=replace(plan, resume=plan.folder), **options).updates == 12
+    assert fit(epochs=6, checkpoints=plan, **options).updates == 6
 
 
-def test_weights_bring_their_scaling_and_their_classes(tmp_path: Path) -> None:
+def test_fine_tuning_keeps_scaling_and_classes(tmp_path: Path) -> None:
     old = fit(epochs=20)
     old.save(str(tmp_path / "old"))
     assert old.evaluate(blobs())["accuracy"] > 0.95
@@ -175,10 +177,10 @@ def test_weights_bring_their_scaling_and_their_classes(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("loss", [None, nn.MSE()], ids=["classes", "values"])
-def test_the_network_of_a_table_stays_as_it_is(
+def test_fine_tuning_keeps_the_tabular_architecture(
     tmp_path: Path, loss: nn.Loss | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its sizes follow from the rows of the first training, and its last layer from the spread of their targets."""
+    """Layer sizes and target scaling come from the original training data."""
     monkeypatch.setattr("sparkdl.api.training.presets.FEW_ROWS", 100)
     rng, still = np.random.default_rng(0), {"optimizer": optim.SGD(1e-12), "training": Training(1), "workers": 1}
     spec = sparkdl.DataSpec(features=("a", "b"), label="y")
@@ -196,24 +198,24 @@ def test_the_network_of_a_table_stays_as_it_is(
         np.testing.assert_allclose(model.predict(x), before, atol=1e-5)
 
 
-def test_a_file_of_weights_brings_nothing_along(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_safetensors_file_supplies_only_weights(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     fit().save(str(tmp_path / "old"))
-    given = {"optimizer": optim.SGD(1e-12), "epochs": 1}
-    new = fit(blobs("bc"), **given, weights=str(tmp_path / "old/weights.safetensors"))
+    options = {"optimizer": optim.SGD(1e-12), "epochs": 1}
+    new = fit(blobs("bc"), **options, weights=str(tmp_path / "old/weights.safetensors"))
     assert new.classes == ("b", "c")
     assert not caplog.text
-    assert fit(blobs("abc"), **given, weights=str(tmp_path / "old/weights.safetensors")).classes == ("a", "b", "c")
-    assert "dense_2/W (8, 2), here (8, 3), dense_2/b (2,), here (3,). The last layer starts anew." in caplog.text
+    assert fit(blobs("abc"), **options, weights=str(tmp_path / "old/weights.safetensors")).classes == ("a", "b", "c")
+    assert "dense_2/W (8, 2), here (8, 3), dense_2/b (2,), here (3,). The output layer is trained" in caplog.text
 
 
-def test_another_scaling_than_that_of_the_weights_is_refused(tmp_path: Path) -> None:
+def test_fine_tuning_rejects_different_scaling(tmp_path: Path) -> None:
     fit().save(str(tmp_path / "old"))
     with pytest.raises(ConfigError, match=r"data\.scale is 2\.0, but the weights to start from were trained with 1\.0"):
         fit(spec=replace(SPEC, scale=2.0), weights=str(tmp_path / "old"))
     assert fit(spec=replace(SPEC, standardize=False), weights=str(tmp_path / "old")).data.preprocess.mean is not None
 
 
-def test_other_weights_to_start_from_are_another_run(plan: CheckpointPlan, tmp_path: Path) -> None:
+def test_resume_rejects_different_initial_weights(plan: CheckpointPlan, tmp_path: Path) -> None:
     for seed in (1, 2):
         fit(training=Training(1, seed=seed)).save(str(tmp_path / str(seed)))
     fit(checkpoints=plan, weights=str(tmp_path / "1"))
@@ -222,7 +224,7 @@ def test_other_weights_to_start_from_are_another_run(plan: CheckpointPlan, tmp_p
         fit(checkpoints=plan, weights=str(tmp_path / "2"))
 
 
-def test_two_fits_with_one_folder(plan: CheckpointPlan, caplog: pytest.LogCaptureFixture) -> None:
+def test_concurrent_fit_cannot_lock_the_same_folder(plan: CheckpointPlan, caplog: pytest.LogCaptureFixture) -> None:
     class Second(Callback):
         def epoch_end(self, run: Run, logs: Any) -> None:
             with pytest.raises(ConfigError, match=r"^checkpoint\.folder .*checkpoints is in use by process \d+ of "):
@@ -234,21 +236,21 @@ def test_two_fits_with_one_folder(plan: CheckpointPlan, caplog: pytest.LogCaptur
 
 
 class TestTabular:
-    """What the network's name brings must fit the weights, whatever tonight's rows are like."""
+    """The tabular preset stays compatible with the saved weights when the data changes."""
 
-    def test_a_regression_keeps_the_scale_of_its_weights(self, tmp_path: Path) -> None:
-        """The new values lie 100 higher; a rate of next to nothing learns nothing of it."""
+    def test_fine_tuning_keeps_the_target_scale(self, tmp_path: Path) -> None:
+        """The new targets are 100 higher, but a negligible learning rate must leave predictions unchanged."""
         x = np.sin(np.arange(500.0))
         old, new = (pa.table({"x": x, "v": 10 * x + shift}) for shift in (0, 100))
         spec = sparkdl.DataSpec(("x",), "v")
         first = sparkdl.fit(old, "tabular", spec, loss=nn.MSE(), training=Training(epochs=3), workers=1)
         first.save(str(tmp_path / "first"))
-        given: dict[str, Any] = {"loss": nn.MSE(), "optimizer": optim.SGD(1e-12), "training": Training(epochs=1)}
-        second = sparkdl.fit(new, "tabular", spec, weights=str(tmp_path / "first"), workers=1, **given)
+        options: dict[str, Any] = {"loss": nn.MSE(), "optimizer": optim.SGD(1e-12), "training": Training(epochs=1)}
+        second = sparkdl.fit(new, "tabular", spec, weights=str(tmp_path / "first"), workers=1, **options)
         np.testing.assert_allclose(second.predict(old), first.predict(old), rtol=1e-4, atol=1e-4)
 
-    def test_sizes_stay_though_the_rows_are_fewer(self, tmp_path: Path) -> None:
-        """10,000 rows are where the usual sizes change."""
+    def test_layer_sizes_are_kept_with_fewer_rows(self, tmp_path: Path) -> None:
+        """The preset's sizes change at 10,000 rows."""
         spec, training = sparkdl.DataSpec(("x",), "y"), Training(epochs=1, batch_size=2000)
         for night, rows in enumerate((10_500, 9_500, 9_000)):
             data = pa.table({"x": np.sin(np.arange(rows)), "y": np.arange(rows) % 2})
@@ -268,8 +270,8 @@ class TestTabular:
 
 
 @pytest.mark.parametrize("strategy", ["tree_aggregate", "allreduce", "parameter_server"])
-def test_an_epoch_that_has_grown_shorter_ends(strategy: str, tmp_path: Path) -> None:
-    """After 5 of 6 updates, going on with rows for 2 updates an epoch."""
+def test_resume_past_the_end_of_a_shorter_epoch(strategy: str, tmp_path: Path) -> None:
+    """Stop after 5 of 6 updates, then resume on data with only 2 updates per epoch."""
 
     class Stop(Callback):
         def step_end(self, run: Run, logs: Any) -> None:
@@ -278,22 +280,32 @@ def test_an_epoch_that_has_grown_shorter_ends(strategy: str, tmp_path: Path) -> 
 
     fit(callbacks=[Stop()], checkpoints=CheckpointPlan(str(tmp_path / "a")), strategy=strategy)
     plan = CheckpointPlan(str(tmp_path / "b"), resume=str(tmp_path / "a"))
-    found = fit(blobs(rows=20), checkpoints=plan, strategy=strategy)
-    assert found.history["epoch"] == [1, 2, 3]
-    assert found.updates == 4
+    result = fit(blobs(rows=20), checkpoints=plan, strategy=strategy)
+    assert result.history["epoch"] == [1, 2, 3]
+    assert result.updates == 4
 
 
 @pytest.mark.parametrize("changes", [{"lr": 0.5}, {"weight_decay": 0.1}], ids=str)
-def test_changes_of_what_a_network_brings_are_noticed(changes: dict[str, float], plan: CheckpointPlan) -> None:
-    """Without a name, a table changes the optimizer that comes with the network; each key of it counts."""
+def test_resume_detects_changed_preset_overrides(changes: dict[str, float], plan: CheckpointPlan) -> None:
+    """A dict without a name overrides the preset's optimizer, and each of its keys is compared."""
     rows = pa.table({"a": np.arange(60.0), "y": np.arange(60) % 2})
 
-    def trained(epochs: int, **given: Any) -> sparkdl.TrainedModel:
-        settings = {"optimizer": {"lr": 0.01}, "training": Training(epochs, batch_size=10), "workers": 1} | given
+    def trained(epochs: int, **options: Any) -> sparkdl.TrainedModel:
+        settings = {"optimizer": {"lr": 0.01}, "training": Training(epochs, batch_size=10), "workers": 1} | options
         return sparkdl.fit(rows, "tabular", sparkdl.DataSpec(("a",), "y"), checkpoints=plan, **settings)
 
     trained(1)
     assert trained(2).updates
     (key,) = changes
-    with pytest.raises(ConfigError, match=rf"of another run: .*optimizer\.{key} was (0\.01|absent), is"):
+    with pytest.raises(ConfigError, match=rf"to another run: .*optimizer\.{key} was (0\.01|absent), is"):
         trained(2, optimizer=changes)
+
+
+@pytest.mark.parametrize(
+    ("schedule", "epochs", "warns"),
+    [(optim.Cosine(), 5, True), (optim.Cosine(), 3, False), (optim.StepDecay(every=1), 5, False)],
+)
+def test_more_epochs_warn_only_if_the_schedule_changes(plan, caplog, schedule, epochs, warns) -> None:
+    fit(checkpoints=plan, schedule=schedule, callbacks=[Interrupt(4)])
+    fit(checkpoints=plan, schedule=schedule, epochs=epochs)
+    assert ("changes the learning rate schedule" in caplog.text) is warns
