@@ -26,6 +26,7 @@ __all__ = [
     "StrEnum",
     "add_note",
     "check",
+    "check_connect",
     "create_dataframe",
     "from_arrow_schema",
     "from_arrow_type",
@@ -126,6 +127,14 @@ def _is_spark_3() -> bool:
     import pyspark
 
     return pyspark.__version__.startswith("3.")
+
+
+def check_connect() -> None:
+    """Raise MissingDependencyError on Spark 3.5, whose Connect client lacks checkpoints and progress reports."""
+    if _is_spark_3():
+        raise MissingDependencyError(
+            "Training over Spark Connect requires Spark 4.0 or newer. On Spark 3.5, use a classic session."
+        )
 
 
 def to_arrow(df: DataFrame) -> pa.Table:

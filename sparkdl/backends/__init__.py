@@ -1,4 +1,4 @@
-"""Where code runs. `backends.spark` is imported by name, so that threads need no JVM."""
+"""Execution backends: threads, processes and Spark. Import `backends.spark` explicitly, since it loads PySpark."""
 
 from sparkdl.backends.base import Backend, Endpoint, GroupId, Member, Peers, Remote, Shards, Slots
 from sparkdl.backends.processes import ProcessBackend

@@ -1,61 +1,85 @@
-"""The contract of a backend: runs code on workers, as jobs of the driver or as ranks that communicate."""
+"""The backend interface: run code on workers, as jobs of the driver or as ranks that communicate."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Literal, NamedTuple, Protocol, TypeVar
+from typing import Literal, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 from sparkdl.comm import AllGather, Transport, TransportOptions
 from sparkdl.data import DataInfo, Handle, Placement
 from sparkdl.storage.files import Files
 
-__all__ = ["Backend", "Endpoint", "GroupId", "Member", "Pace", "Peers", "Remote", "Shards", "Slots"]
+__all__ = [
+    "Backend",
+    "Endpoint",
+    "GroupId",
+    "Member",
+    "Pace",
+    "Peers",
+    "Remote",
+    "ScheduledPeers",
+    "Shards",
+    "Slots",
+    "StartProgress",
+]
 
-LEAST_S, FACTOR = 30.0, 5.0  # a part may take this long, or this many times the longest before it
+LEAST_S, FACTOR = 30.0, 5.0  # a task may take LEAST_S, or FACTOR times the slowest earlier task if that is more
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 
 class Remote(Protocol[T_co]):
-    """A value that the driver has shared with the workers; pickles to a reference."""
+    """A value that the driver has shared with the workers. It is pickled as a small reference."""
 
     @property
     def value(self) -> T_co: ...
     def read_once(self) -> T_co:
-        """Returns the value for a worker that will not ask again: it takes no memory beside what the worker keeps."""
+        """Return the value without caching it in the worker process."""
 
 
 class Shards(Protocol):
-    """The data of a fit, one shard for each worker. Leaving the context deletes them."""
+    """The materialized training data, one shard per worker."""
 
     @property
     def info(self) -> DataInfo: ...
     @property
     def handles(self) -> tuple[Handle, ...]: ...
     def delete(self) -> None:
-        """Remove the shards."""
+        """Delete the shard files."""
 
 
 class Slots(NamedTuple):
-    """How many tasks may run at once, None where nothing limits them.
+    """The task slots of a backend.
 
-    dynamic: whether that number changes by itself. within: what all tasks are sure to share, the driver's "process",
-    one "host", or no more than the "cluster". unreached: the address of this process at which executors could not
-    connect with it, "" where they can.
+    Attributes:
+        tasks: Number of tasks that can run at once now, or None if unlimited.
+        dynamic: Whether executors are allocated dynamically.
+        within: Scope that all tasks share: the driver's "process", one "host", or only the "cluster".
+        unreached: Driver address that executors failed to connect to, or "" if none is known to have failed.
+        default: Default worker count under dynamic allocation.
+        limit: Maximum number of slots under dynamic allocation, or None if unknown.
     """
 
     tasks: int | None
     dynamic: bool = False
     within: Literal["process", "host", "cluster"] = "cluster"
     unreached: str = ""
+    default: int = 0
+    limit: int | None = None
+
+    @property
+    def capacity(self) -> int | None:
+        """The most tasks that could run at once, after scaling up. None if there is no known limit."""
+        return self.limit if self.dynamic else self.tasks
 
 
 class Pace:
-    """How long the parts of a kind of job take, measured as they end. One that takes far longer has a frozen worker.
+    """An adaptive timeout that detects hung tasks from the durations of earlier, similar tasks.
 
-    timeout_s: how long any part may take at most. It holds alone while nothing is measured, and for retries.
+    Args:
+        timeout_s: Upper limit for any task. It also applies before the first measurement and to retries.
     """
 
     def __init__(self, timeout_s: float = 3600.0) -> None:
@@ -63,17 +87,17 @@ class Pace:
         self._longest_s: float | None = None
 
     def learn(self, seconds: float) -> None:
-        """Records how long it took until the next part of a job ended."""
+        """Record the time that passed until the next task of a job finished."""
         self._longest_s = max(seconds, self._longest_s or 0.0)
 
     def patience_s(self) -> float:
-        """Returns how long to wait for the next part to end before the worker counts as frozen."""
+        """Return the seconds to wait for a task to finish before its worker counts as hung."""
         known = self.timeout_s if self._longest_s is None else max(LEAST_S, FACTOR * self._longest_s)
         return min(self.timeout_s, known)
 
 
 class GroupId(NamedTuple):
-    """Identifies a process group of one launch. Only the driver and the workers of the launch know the secret."""
+    """The identity of a process group in one launch. Only the driver and that launch's workers know `secret`."""
 
     job_id: str
     attempt: int
@@ -84,7 +108,7 @@ class GroupId(NamedTuple):
 
 
 class Endpoint(NamedTuple):
-    """A rank in a process group of `size`, connected with `peers` (None: all) and with ranks that name it a peer."""
+    """A rank in a process group of `size`. It connects to `peers` (None: all) and to ranks that list it."""
 
     rank: int
     size: int
@@ -92,7 +116,7 @@ class Endpoint(NamedTuple):
 
 
 class Member(Protocol):
-    """One of the ranks that run at the same time."""
+    """A running rank's view of its launch: its rank, the number of ranks and its shard."""
 
     @property
     def rank(self) -> int: ...
@@ -103,28 +127,67 @@ class Member(Protocol):
     def connect(
         self, group: GroupId, options: TransportOptions, allgather: AllGather, endpoint: Endpoint | None = None
     ) -> Transport:
-        """Joins a process group and returns its transport. Errors: CommError.
+        """Join a process group. All ranks call this together.
 
-        allgather: exchanges the addresses. All ranks call it together, with another GroupId for each group. Without an
-        endpoint the group is that of all ranks. In other groups a rank may have several endpoints, each connected from
-        a thread of its own.
+        Args:
+            group: Identity of the group, different for each group.
+            options: Network options.
+            allgather: Exchanges the ranks' addresses.
+            endpoint: Position in the group. Defaults to this rank in the group of all ranks. A rank with several
+                endpoints connects each from a separate thread.
+
+        Returns:
+            The transport of the group.
+
+        Raises:
+            CommError: If the ranks cannot connect.
         """
 
 
 class Peers(Protocol):
-    """Ranks that have been launched."""
+    """The driver's handle on a launched set of ranks."""
 
     def running(self) -> bool:
-        """Whether all of them are known to have started; False also where the backend cannot tell."""
+        """Return whether all ranks are known to have started."""
 
     def done(self) -> bool:
-        """Whether all of them have ended."""
+        """Return whether all ranks have exited."""
 
     def wait(self) -> None:
-        """Waits until they have ended. Errors: what ended them, if it was a failure."""
+        """Wait for all ranks to exit, and raise the job's exception if it failed."""
 
     def cancel(self) -> None:
-        """Ends them as soon as possible; does not wait for that."""
+        """Ask the backend to terminate the ranks, without waiting."""
+
+
+class StartProgress(NamedTuple):
+    """Progress of a launch whose ranks do not all start at the same moment.
+
+    Attributes:
+        started: Number of ranks that have got a task slot.
+        finished: Number of finished tasks. Any change counts as progress.
+        queued: Whether the launch is waiting for its turn and holds no slot.
+        writes_shards: Whether each task writes its shard before it connects.
+    """
+
+    started: int
+    finished: int = 0
+    queued: bool = False
+    writes_shards: bool = False
+
+
+@runtime_checkable
+class ScheduledPeers(Peers, Protocol):
+    """Launched ranks that have to get their slots from a cluster scheduler."""
+
+    def start_progress(self) -> StartProgress | None:
+        """Return the progress of the start, or None if all ranks start and connect together."""
+
+    def mark_connected(self) -> None:
+        """Record that all ranks have connected, which lets the next fit of this driver start."""
+
+    def has_competitor(self) -> bool:
+        """Return whether another fit of this driver holds slots that it will release when it finishes."""
 
 
 class Backend(Protocol):
@@ -132,13 +195,13 @@ class Backend(Protocol):
 
     @property
     def max_result_bytes(self) -> int | None:
-        """How much one job may return to the driver, or None without a limit."""
+        """The maximum size of a job's results on the driver, or None if unlimited."""
 
     def files(self, path: str) -> Files:
-        """Returns what reads and writes this path from the driver."""
+        """Return the file system with which the driver accesses `path`."""
 
     def share(self, value: T) -> AbstractContextManager[Remote[T]]:
-        """Makes the value available to workers while the context is open, and removes it afterwards."""
+        """Make `value` available to the workers until the returned context exits."""
 
     def tree_aggregate(
         self,
@@ -148,32 +211,48 @@ class Backend(Protocol):
         depth: int,
         pace: Pace | None = None,
     ) -> T:
-        """Returns the sum of fn over every shard's handle, added up by plus in a tree of `depth` levels.
+        """Apply a function to every shard and reduce the results in a tree.
 
-        plus may change and return its first argument. The order of additions depends only on the number of shards
-        and the depth, so that the same input gives the same bits. A shard counts once, however often it is tried.
-        pace: of earlier jobs like this one, by which frozen workers are noticed; the job is then tried again.
-        Errors: TrainingError.
+        The reduction order depends only on the shard count and depth, so the result is deterministic. A shard counts
+        once even if its task is retried.
+
+        Args:
+            shards: Shards to process.
+            fn: Computes a result from a shard's handle.
+            plus: Combines two results. It may modify and return its first argument.
+            depth: Number of tree levels.
+            pace: Timings of similar jobs, used to detect hung workers and retry the job.
+
+        Returns:
+            The combined result.
+
+        Raises:
+            TrainingError: If the job fails.
         """
 
     @property
     def driver_host(self) -> str:
-        """The name or address under which workers reach the driver."""
+        """The host name or address at which workers reach the driver."""
 
     def slots(self) -> Slots:
-        """Returns how many ranks can run at this moment."""
+        """Return the current task slots."""
 
     def slots_meanwhile(self) -> int | None:
-        """Returns how many ranks could run in the place of those that do; None where nobody knows until they end."""
+        """Return the total slot count while ranks are running, or None if it cannot be queried then."""
 
-    def heal(self, shards: Shards, missing: bool) -> None:
-        """Rewrites all shards if one is missing where it was written, else those that were lost with their workers.
+    def heal(self, shards: Shards, missing: bool = True) -> None:
+        """Rebuild shards after a failure.
 
-        Errors: TrainingError if the rows have changed since.
+        Args:
+            shards: Shards to repair.
+            missing: Whether a task failed to find its shard. If so, rebuild all shards, otherwise only the lost ones.
+
+        Raises:
+            TrainingError: If the source data has changed.
         """
 
-    def spread(self, shards: Shards, placement: Placement) -> Shards:
-        """Returns the same rows as shards for other ranks, which the caller must delete."""
+    def spread(self, shards: Shards, placement: Placement | int) -> Shards:
+        """Reshard the same rows for a new placement or shard count. The caller must delete the result."""
 
     def run_peers(self, shards: Shards, fn: Callable[[Member], None]) -> Peers:
-        """Starts fn for every shard, all at the same time, and returns at once."""
+        """Start `fn` concurrently as one rank per shard, and return a handle without waiting."""

@@ -1,4 +1,4 @@
-"""Processes of this machine in place of a cluster, each on a core of its own, without a JVM."""
+"""A backend that runs ranks as local processes, without a JVM."""
 
 from __future__ import annotations
 
@@ -17,50 +17,55 @@ from typing import Any, TypeVar
 import numpy as np
 
 from sparkdl.backends.base import Endpoint, GroupId, Member, Peers, Remote, Shards, Slots
+from sparkdl.backends.errors import WorkerExitError
 from sparkdl.backends.rendezvous import connect_member
 from sparkdl.backends.threads import LocalBackend
 from sparkdl.comm import AllGather, Transport, TransportOptions
 from sparkdl.data import Handle
-from sparkdl.errors import ConfigError, TrainingError
+from sparkdl.errors import ConfigError
 
 __all__ = ["ProcessBackend", "new_process"]
 
 T = TypeVar("T")
 
-UNGUARDED = 64  # exit code of a process in which the script would start processes
+UNGUARDED = 64  # exit code of a child whose main script lacks the `__main__` guard
 PRELOADED = ["sparkdl.strategies"]  # imported once, by the server that forks the processes
-IN_FILE_BYTES = 16 << 20  # that an array must have to be handed over as a file
-THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")  # of the library that multiplies matrices
+IN_FILE_BYTES = 16 << 20  # arrays of at least this size are passed as files
+THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")  # BLAS thread limits
 
 
 class ProcessBackend(LocalBackend):
-    """Runs ranks as processes; all else is as in `LocalBackend`.
+    """Run ranks as local processes. Tree aggregation uses threads, as in `LocalBackend`.
 
-    What they are given is pickled, so that custom layers and losses must be defined in a module. Each process computes
-    on one core unless OMP_NUM_THREADS is set. prepare: called with the rank, first thing in each process. driver_host:
-    an address of this process that all of them reach.
+    Arguments are pickled, so custom layers and losses must be defined in an importable module. Each process uses one
+    core unless OMP_NUM_THREADS is set.
+
+    Args:
+        processes: Number of workers.
+        prepare: Called with the rank at the start of each process.
+        driver_host: Address at which the processes reach this one.
     """
 
     def __init__(
         self, processes: int, prepare: Callable[[int], None] | None = None, driver_host: str = "127.0.0.1"
     ) -> None:
         if getattr(multiprocessing.current_process(), "_inheriting", False):
-            os._exit(UNGUARDED)  # a process of ours that imports the script, which would start processes in turn
+            os._exit(UNGUARDED)  # this child is importing the main script, and would start children recursively
         super().__init__(processes)
         self._prepare, self._driver_host = prepare, driver_host
 
     @property
     def driver_host(self) -> str:
-        """Loopback, unless the processes are elsewhere."""
+        """The address at which the worker processes reach the driver."""
         return self._driver_host
 
     def slots(self) -> Slots:
-        """As many processes as there are peers."""
-        return Slots(None, within="host" if self._prepare is None else "cluster")  # it may move them elsewhere
+        """Return unlimited slots, since a process is started for every rank."""
+        return Slots(None, within="host" if self._prepare is None else "cluster")  # it may switch namespaces
 
     @contextmanager
     def share(self, value: T) -> Iterator[Remote[T]]:
-        """As `Backend.share`. A large array reaches processes as a file, of which each reads what it needs."""
+        """Share `value` with the workers while the context is open. Large arrays become memory-mapped files."""
         if not isinstance(value, np.ndarray) or value.nbytes < IN_FILE_BYTES:
             with super().share(value) as held:
                 yield held
@@ -71,14 +76,14 @@ class ProcessBackend(LocalBackend):
             yield large
 
     def run_peers(self, shards: Shards, fn: Callable[[Member], None]) -> Peers:
-        """As `Backend.run_peers`."""
+        """Start `fn` in one process per shard, and return a handle without waiting."""
         size = len(shards.handles)
         members = (_ProcessMember(rank, size, handle, self._driver_host) for rank, handle in enumerate(shards.handles))
         return _Processes(members, fn, self._prepare)
 
 
 class _LargeArray:
-    """An array that goes to a file of this machine, and out of this process's memory, when it is first pickled."""
+    """An array that is moved from memory to a local file when it is first pickled."""
 
     def __init__(self, array: Any, path: str) -> None:
         self._array, self._path, self._kind = array, path, (array.dtype, array.shape)
@@ -137,12 +142,12 @@ class _Processes:
             process.close()
         if UNGUARDED in codes:
             raise ConfigError(
-                "Every process imports the script that starts them, and this one would train again there. Put what it "
-                'does under `if __name__ == "__main__":`.'
+                "Worker processes import the main script, which would start training again. Put the training "
+                'code under `if __name__ == "__main__":`.'
             )
         if any(codes):
             rank = next(r for r, code in enumerate(codes) if code)
-            raise TrainingError(f"the process of rank {rank} ended with exit code {codes[rank]}")
+            raise WorkerExitError(f"the process of rank {rank} ended with exit code {codes[rank]}")
 
     def cancel(self) -> None:
         for process in self._processes:
@@ -150,7 +155,7 @@ class _Processes:
 
 
 def new_process(target: Callable[..., None], args: tuple[Any, ...], name: str) -> BaseProcess:
-    """A process of this machine, not started yet, that ends with this one; of how many cores, `_start_server` says."""
+    """Create an unstarted daemon process that is forked from the shared fork server."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(PRELOADED)
     _start_server()
@@ -158,9 +163,9 @@ def new_process(target: Callable[..., None], args: tuple[Any, ...], name: str) -
 
 
 def _start_server() -> None:
-    """Starts the server that forks the processes, once. They compute on one core unless the environment says otherwise.
+    """Start the fork server once, with single-threaded BLAS unless the environment sets a thread count.
 
-    By default each would have as many threads as there are cores, which spin while those of the others compute.
+    Otherwise every process would start one BLAS thread per core and oversubscribe the machine.
     """
     added = {} if any(name in os.environ for name in THREADS) else {THREADS[0]: "1"}
     os.environ.update(added)

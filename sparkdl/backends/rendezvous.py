@@ -1,4 +1,4 @@
-"""Connects ranks that are processes of their own, on any backend."""
+"""Connect ranks that run in separate processes, on any backend."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def connect_member(
     endpoint: Endpoint | None,
     driver_host: str,
 ) -> Transport:
-    """As `Member.connect`."""
+    """Join a process group over TCP or shared memory. See `Member.connect` for the arguments."""
     rank, size, peers = endpoint or Endpoint(member.rank, member.size)
     return connect(
         rank,
@@ -33,6 +33,6 @@ def connect_member(
 
 
 def toward_driver(options: TransportOptions, driver_host: str) -> TransportOptions:
-    """Has ranks listen on the interface that leads to the driver, unless the options name another."""
+    """Return options that listen on the interface routed to the driver, unless they already select one."""
     chosen = options.interface or options.cidr or options.route_to
     return options if chosen else replace(options, route_to=driver_host)

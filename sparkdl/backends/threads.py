@@ -1,4 +1,4 @@
-"""Threads of this process in place of a cluster: the same jobs over the same shards, without a JVM."""
+"""A backend that runs workers as threads of this process, without a JVM."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Generic, NamedTuple, TypeVar
+from typing import Generic, TypeVar
 
 from sparkdl.backends.base import Endpoint, GroupId, Member, Pace, Peers, Remote, Shards, Slots
 from sparkdl.comm import AllGather, Transport, TransportOptions, in_process_group
@@ -21,7 +21,8 @@ __all__ = ["LocalBackend"]
 T = TypeVar("T")
 
 
-class _Held(NamedTuple, Generic[T]):
+@dataclass(frozen=True)
+class _LocalValue(Generic[T]):
     value: T
 
     def read_once(self) -> T:
@@ -29,23 +30,30 @@ class _Held(NamedTuple, Generic[T]):
 
 
 class LocalBackend:
-    """Runs the shards' parts of a job on `threads` threads, and adds them in the order of the shards."""
+    """Run workers as threads of this process.
+
+    Args:
+        threads: Number of shards that tree aggregation processes at once.
+
+    Raises:
+        ValueError: If `threads` is less than 1.
+    """
 
     max_result_bytes: int | None = None
 
     def __init__(self, threads: int = 1) -> None:
         if threads < 1:
-            raise InvalidValueError(f"LocalBackend takes at least one thread; got {threads}.")
+            raise InvalidValueError(f"LocalBackend requires at least one thread; got {threads}.")
         self.threads = threads
 
     def files(self, path: str) -> Files:
-        """Plain files."""
+        """Return the file system with which the driver accesses `path`."""
         return LocalFiles()
 
     @contextmanager
     def share(self, value: T) -> Iterator[Remote[T]]:
-        """The value itself: threads see the same memory."""
-        yield _Held(value)
+        """Yield a reference to `value`, without copying it."""
+        yield _LocalValue(value)
 
     def tree_aggregate(
         self,
@@ -55,32 +63,32 @@ class LocalBackend:
         depth: int,
         pace: Pace | None = None,
     ) -> T:
-        """As `Backend.tree_aggregate`. In one process depth and pace have no effect."""
+        """Apply `fn` to every shard and combine the results in order. `depth` and `pace` are ignored."""
         with ThreadPoolExecutor(self.threads) as pool:
             return functools.reduce(plus, pool.map(fn, shards.handles))
 
     @property
     def driver_host(self) -> str:
-        """Loopback: the workers are threads of this process."""
+        """The loopback address, since the workers run in this process."""
         return "127.0.0.1"
 
     def slots(self) -> Slots:
-        """As many threads as there are peers."""
+        """Return unlimited slots, since a thread is started for every rank."""
         return Slots(None, within="process")
 
     def slots_meanwhile(self) -> None:
-        """There are always enough."""
+        """Return None, since local workers are never short of slots."""
 
-    def heal(self, shards: Shards, missing: bool) -> None:
-        """Nothing to do: threads see the disk that the shards were written to."""
+    def heal(self, shards: Shards, missing: bool = True) -> None:
+        """Do nothing, since local shards are not lost when a worker fails."""
 
-    def spread(self, shards: Shards, placement: Placement) -> Shards:
-        """As `Backend.spread`. The data are read again."""
+    def spread(self, shards: Shards, placement: Placement | int) -> Shards:
+        """Read the data again and shard it for a new placement or shard count."""
         assert isinstance(shards, LocalShards)
-        return shards.over(placement)
+        return shards.over(Placement.of(placement) if isinstance(placement, int) else placement)
 
     def run_peers(self, shards: Shards, fn: Callable[[Member], None]) -> Peers:
-        """As `Backend.run_peers`."""
+        """Start `fn` in one thread per shard, and return a handle without waiting."""
         return _LocalPeers(shards.handles, fn)
 
 
@@ -92,7 +100,7 @@ class _Groups:
     transports: dict[GroupId, list[Transport]] = field(default_factory=dict)
     lock: threading.Lock = field(default_factory=threading.Lock)
 
-    def of(self, group: GroupId, size: int, options: TransportOptions) -> list[Transport]:
+    def get_or_create(self, group: GroupId, size: int, options: TransportOptions) -> list[Transport]:
         with self.lock:
             if group not in self.transports:
                 self.transports[group] = in_process_group(size, options)
@@ -113,11 +121,11 @@ class _LocalMember:
         self, group: GroupId, options: TransportOptions, allgather: AllGather, endpoint: Endpoint | None = None
     ) -> Transport:
         rank, size, _ = endpoint or Endpoint(self.rank, self.size)
-        return self.groups.of(group, size, options)[rank]
+        return self.groups.get_or_create(group, size, options)[rank]
 
 
 class _LocalPeers:
-    """A thread for each rank."""
+    """A launch that runs each rank in a thread."""
 
     def __init__(self, handles: tuple[Handle, ...], fn: Callable[[Member], None]) -> None:
         self._groups = _Groups(len(handles))

@@ -1,6 +1,5 @@
-"""The runtime of workers that communicate with each other, whatever their mode.
+"""Runtime shared by all strategies whose workers communicate directly.
 
-On every worker: `worker` runs the training loop, `context` is what a mode's steps work with, `link` leads to the
-driver. On the driver: `coordinator` receives what workers report, `launch` plays it to callbacks and checkpoints, and
-`supervisor` decides what to do about failures.
+`worker` runs the training loop on each rank, and `context` defines its interface to a strategy. `driver` receives the
+ranks' reports, runs callbacks and handles failures. `protocol` defines the messages between the two.
 """

@@ -1,7 +1,4 @@
-"""What a mode gets on each rank (`WorkerContext`), and what it must provide (`WorkerSteps`).
-
-Every rank runs the same loop over its own shard and holds all parameters.
-"""
+"""The interface between the runtime and a strategy: it receives a `WorkerContext` and implements `WorkerSteps`."""
 
 from __future__ import annotations
 
@@ -23,20 +20,26 @@ from sparkdl.train.sparse.dirty_rows import TableRows
 
 __all__ = ["BY_RANK", "SPENT", "PeerMode", "WorkerContext", "WorkerSteps", "gather_own", "split_own"]
 
-BY_RANK = "own/"  # names of what differs between ranks, in a mode's state: rows (P, ...)
-OF_RANK = "own@"  # RANK:SIZE/, of what one rank has in a shape of its own
-SPENT = ("data", "compute", "exposed")  # what a rank's time is split into
+BY_RANK = "own/"  # key prefix of per-rank state that is stacked into one array (P, ...)
+OF_RANK = "own@"  # key prefix, followed by "RANK:SIZE/", of per-rank state whose shape differs between ranks
+SPENT = ("data", "compute", "exposed")  # step time categories; "exposed" is communication without overlap
 
 
 @dataclass
 class WorkerContext:
-    """What the steps of a mode work with on one rank.
+    """The resources that a strategy uses on one rank.
 
-    new_group: joins further process groups, which end with this rank at the latest. every_steps: number of updates
-    after which all ranks together send the driver their state; None: only after an epoch. stop_request: why the driver
-    wants the fit to end; only rank 0 knows it. own: what `WorkerSteps.own_state` returned on all ranks before a
-    relaunch, by name, then by rank (`split_own`); the number of ranks may have changed since. spent_s: seconds of the
-    epoch so far; total_s: of all epochs since the launch.
+    Attributes:
+        task: Specification of the fit.
+        run: Training state of this rank.
+        comm: Transport to all ranks.
+        worker: Computes gradients on this rank's shard.
+        new_group: Joins additional process groups, which are closed when the rank exits.
+        every_steps: Steps between state reports to the driver, or None to report only after each epoch.
+        stop_request: The driver's reason for stopping the fit. Only set on rank 0.
+        own: Per-rank state from before a restart, indexed by name and then rank. The number of ranks may have changed.
+        spent_s: Seconds per time category in the current epoch.
+        total_s: Seconds per time category since the launch.
     """
 
     task: Task
@@ -51,22 +54,22 @@ class WorkerContext:
     total_s: dict[str, float] = field(default_factory=lambda: dict.fromkeys(SPENT, 0.0))
 
     def record_time(self, started: float, data_s: float, exposed_s: float) -> None:
-        """Add up how a step has spent the seconds since `started`: reading, waiting for other ranks, computing."""
+        """Split the time since `started` into data loading, communication and compute, and accumulate it."""
         compute_s = time.perf_counter() - started - data_s - exposed_s
         for name, seconds in (("data", data_s), ("compute", compute_s), ("exposed", exposed_s)):
             self.spent_s[name] += seconds
             self.total_s[name] += seconds
 
     def usage(self, sent_bytes: float) -> dict[str, Any]:
-        """What this rank has spent since the launch, as `MessageKind.USAGE` has it. Any thread may ask."""
+        """Return the payload of a USAGE message: resources used since the launch. Thread-safe."""
         spent, profile = self.total_s, self.run.profile
         usage = Usage.of_process(spent["data"], spent["compute"], spent["exposed"], sent_bytes)
         return usage._asdict() | {"profile": None if profile is None else profile.to_dict()}
 
     def restore_own(self, arrays: Mapping[str, Array], rank: int | None = None) -> bool:
-        """Fill arrays, in place, with what this rank, or another, had under their names before a relaunch.
+        """Fill `arrays` in place with the state that `rank` (default: this rank) had before a restart.
 
-        Returns False, and changes nothing, where one is not known, or the number of ranks has changed.
+        Return False and change nothing if an array is missing or the number of ranks has changed.
         """
         rank, size = self.comm.rank if rank is None else rank, self.comm.size
         if any(len(self.own.get(n, ())) != size or np.shape(self.own[n][rank]) != a.shape for n, a in arrays.items()):
@@ -76,62 +79,66 @@ class WorkerContext:
         return True
 
     def stop_if_requested(self, stop_requests: float) -> None:
-        """Stops the run if stop_requests, a sum over all ranks, is not 0: then all ranks stop after the same step."""
+        """Stop the run if the allreduced `stop_requests` is nonzero, so all ranks stop after the same step."""
         if stop_requests:
             self.run.stop(self.stop_request or "the driver asked for it")
 
 
 class WorkerSteps(Steps):
-    """How a mode makes its steps on one rank, and how figures of all ranks come together."""
+    """A strategy's training step on one rank, and its reduction of metrics and state across ranks."""
 
     def __init__(self, context: WorkerContext) -> None:
         self.context = context
 
     @abstractmethod
     def allreduce(self, vec: Array) -> None:
-        """Sums vec (n,) over all ranks, in place."""
+        """Sum vec (n,) over all ranks, in place."""
 
-    def close(self, error: BaseException | None = None) -> None:  # few modes hold more than memory
-        """Releases threads and further process groups. After an error, ranks that wait in them are notified."""
+    def close(self, error: BaseException | None = None) -> None:
+        """Release threads and additional process groups. After an error, notify the ranks waiting in them."""
 
     def optimizer_state(self) -> Mapping[str, Array]:
-        """Returns the optimizer's whole state on rank 0. All ranks call it together."""
+        """Return the full optimizer state on rank 0. All ranks call this together."""
         return self.context.run.opt_state
 
     def parameters(self) -> Array:
-        """Returns, on all ranks, the parameters that the fit would end with now. They call it together."""
+        """Return the parameters that the fit would produce if it ended now. All ranks call this together."""
         return self.context.run.params
 
     def own_state(self) -> Mapping[str, Array]:
-        """Returns arrays that differ between ranks and that a relaunch needs, by name. Their shapes may differ too."""
+        """Return the per-rank arrays that a restart needs, by name. Shapes may differ between ranks."""
         return {}
 
     def part_state(self) -> Mapping[str, Array]:
-        """Returns what this rank's compressor remembers of its part of the model, where none holds all of it.
+        """Return the error-feedback residuals of this rank's model partition.
 
-        By the names of `named_memories`, vectors with an entry for each trainable parameter of the part. Every rank
-        sends its own straight to the driver; after a relaunch `WorkerContext.own` has those of all as rows.
+        Each vector has one entry per trainable parameter of the partition. Ranks send them directly to the driver, and
+        find them stacked in `WorkerContext.own` after a restart.
         """
         return {}
 
     def changed_rows(self) -> TableRows | None:
-        """Returns the rows of large tables in which the state differs from the last one that the driver got.
+        """Return the embedding rows changed since the last state report, or None if unknown.
 
-        They must be the same on all ranks, whichever has changed them. None: any row may differ.
+        The result must be identical on all ranks.
         """
         return None
 
     def mode_state(self, rows: TableRows | None = None) -> Mapping[str, Any]:
-        """Returns, on rank 0, what a relaunch needs of the mode. All ranks call it together.
+        """Gather the strategy state that a restart needs on rank 0. All ranks call this together.
 
-        rows: what `changed_rows` gave.
+        `rows` is the result of `changed_rows` and limits the embedding rows that are included.
         """
         own = self.own_state() if rows is None else rows.take(self.own_state())
         return self.context.run.strategy_state | gather_own(self.context.comm, own)
 
     def survivor_state(self) -> Mapping[str, Array] | None:
-        """Returns what this rank holds of the fit, for `PeerStrategy.recover` after a loss; None: nothing of use."""
+        """Return the arrays that `PeerStrategy.recover` needs after another rank fails, or None."""
         return None
+
+    def counts_own_skips(self) -> bool:
+        """Return whether this rank's skipped updates add to the total. Of ranks that skip together, one counts."""
+        return self.context.comm.rank == 0
 
     def totals(self, sums: Array) -> Array:
         total = sums.copy()
@@ -144,23 +151,23 @@ class WorkerSteps(Steps):
         return sums
 
     def figures(self) -> dict[str, Any]:
-        """Returns seconds of the epoch by rank.
+        """Return each rank's timings for the epoch.
 
-        Communication is the least time that any rank spent in it; what others spent beyond that is waiting.
+        Communication time is the minimum over the ranks. Anything beyond that counts as waiting for stragglers.
         """
         context, size = self.context, self.context.comm.size
-        table = np.zeros(size * len(SPENT))
-        at = slice(context.comm.rank * len(SPENT), (context.comm.rank + 1) * len(SPENT))
-        table[at] = list(context.spent_s.values())
+        timings = np.zeros(size * len(SPENT))
+        own_entries = slice(context.comm.rank * len(SPENT), (context.comm.rank + 1) * len(SPENT))
+        timings[own_entries] = list(context.spent_s.values())
         context.spent_s = dict.fromkeys(SPENT, 0.0)
-        allgather(context.comm, table, tuple(range(0, len(table) + 1, len(SPENT))))
-        data, compute, exposed = table.reshape(size, len(SPENT)).T
-        least = float(exposed.min())
+        allgather(context.comm, timings, tuple(range(0, len(timings) + 1, len(SPENT))))
+        data, compute, exposed = timings.reshape(size, len(SPENT)).T
+        communication_s = float(exposed.min())
         return {
             "data_s": data.tolist(),
             "compute_s": compute.tolist(),
-            "waiting_s": (exposed - least).tolist(),
-            "communication_s": least,
+            "waiting_s": (exposed - communication_s).tolist(),
+            "communication_s": communication_s,
             "slowest_rank": int(np.argmax(data + compute)),
         }
 
@@ -171,45 +178,44 @@ class WorkerSteps(Steps):
 
 
 class PeerMode(Protocol):
-    """What the runtime needs of a mode."""
+    """The part of a strategy that the ranks use."""
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
-        """Returns what makes the mode's steps on one rank. All ranks call it together."""
+        """Create the training step implementation for one rank. All ranks call this together."""
 
 
 def gather_own(comm: Transport, own: Mapping[str, Array]) -> dict[str, Array]:
-    """Returns the named arrays of all ranks on rank 0, in the form that `split_own` reads, and nothing elsewhere.
+    """Gather the named arrays of all ranks on rank 0, in the format of `split_own`. Other ranks get {}.
 
-    An array that all ranks have in the same shape becomes rows (P, ...). Others, such as slices of different lengths,
-    are kept one by one.
+    Arrays with the same shape on all ranks are stacked to (P, ...). The others are stored under one key per rank.
     """
-    kinds = [(name, str(a.dtype), a.shape) for name, a in own.items()]
+    specs = [(name, str(a.dtype), a.shape) for name, a in own.items()]
     if comm.rank:
-        text = np.frombuffer(json.dumps(kinds).encode(), np.uint8)
+        text = np.frombuffer(json.dumps(specs).encode(), np.uint8)
         for part in (np.array([len(text)]), text, *own.values()):
             comm.isend(0, 0, np.ascontiguousarray(part).reshape(-1)).wait()
         return {}
-    of_ranks = [kinds, *(_receive_kinds(comm, rank) for rank in range(1, comm.size))]
-    common = set.intersection(*map(set, of_ranks))
-    found: dict[str, Array] = {}
-    for rank, kinds in enumerate(of_ranks):
-        for name, dtype, shape in kinds:
+    specs_by_rank = [specs, *(_receive_specs(comm, rank) for rank in range(1, comm.size))]
+    common = set.intersection(*map(set, specs_by_rank))
+    gathered: dict[str, Array] = {}
+    for rank, specs in enumerate(specs_by_rank):
+        for name, dtype, shape in specs:
             if (name, dtype, shape) in common:
-                place = found.setdefault(f"{BY_RANK}{name}", np.empty((comm.size, *shape), dtype))[rank, ...]
+                target = gathered.setdefault(f"{BY_RANK}{name}", np.empty((comm.size, *shape), dtype))[rank, ...]
             else:
-                place = found[f"{OF_RANK}{rank}:{comm.size}/{name}"] = np.empty(shape, dtype)
+                target = gathered[f"{OF_RANK}{rank}:{comm.size}/{name}"] = np.empty(shape, dtype)
             if rank:
-                comm.recv(rank, 0, place.reshape(-1))
+                comm.recv(rank, 0, target.reshape(-1))
             else:
-                place[...] = own[name]
-    return found
+                target[...] = own[name]
+    return gathered
 
 
 def split_own(state: Mapping[str, Any]) -> tuple[dict[str, Array], dict[str, Any]]:
-    """Returns what `gather_own` has put into a mode's state, by name, and the rest of the state.
+    """Split a strategy state into the per-rank arrays of `gather_own` and the remaining entries.
 
-    The first index of an array is the rank. Where shapes differ it is an array (P,) of arrays, None for a rank that
-    had none.
+    Per-rank arrays are indexed by rank first. If shapes differ, the result is an object array (P,), with None for ranks
+    that had no such array.
     """
     own: dict[str, Array] = {}
     rest: dict[str, Any] = {}
@@ -225,7 +231,7 @@ def split_own(state: Mapping[str, Any]) -> tuple[dict[str, Array], dict[str, Any
     return own, rest
 
 
-def _receive_kinds(comm: Transport, rank: int) -> list[tuple[str, str, tuple[int, ...]]]:
+def _receive_specs(comm: Transport, rank: int) -> list[tuple[str, str, tuple[int, ...]]]:
     length = np.empty(1, np.int64)
     comm.recv(rank, 0, length)
     text = np.empty(int(length[0]), np.uint8)

@@ -1,4 +1,4 @@
-"""Why a launch of workers failed: how each rank reports its failure, and how the driver finds the cause."""
+"""Failure reports of ranks, and the driver's search for their root cause."""
 
 from __future__ import annotations
 
@@ -11,44 +11,49 @@ from typing import Any
 from typing_extensions import Self
 
 from sparkdl import errors
+from sparkdl.backends.errors import DriverUnreachableError, WorkerExitError
 from sparkdl.comm import CommError, PeerAborted, RendezvousError
 from sparkdl.data import ShardMissing
 from sparkdl.distributed.protocol.messages import Message
 from sparkdl.errors import SparkdlError, TrainingError
+from sparkdl.versions import add_note
 
 __all__ = ["Evidence", "Failure", "RankFailure"]
 
 TRACEBACK_CHARS = 16_384
-# What Spark says of tasks that died with their process; anything else in a job that no rank reported is final.
+# Spark's messages for a task that died with its process. Other job errors that no rank reported are permanent.
 LOST = (
     "ExecutorLostFailure",
     "Python worker exited unexpectedly",
     "Executor heartbeat",
     "FetchFailed",
-    "ended with exit code",
 )
-UNREACHED = "cannot reach the driver"  # as `Link.to` says it, before which a rank cannot report
 
 
 @dataclass(frozen=True)
 class Failure:
-    """Why a launch failed.
+    """The root cause of a failed launch.
 
-    error: for the user. transient: whether another launch may succeed. missing: whether a shard was not found.
-    survivors: what ranks that were not at fault hold, by rank (`recovery`).
+    Attributes:
+        error: Exception to show to the user.
+        transient: Whether another launch may succeed.
+        missing: Whether a rank did not find its shard.
+        survivors: State reported by the ranks that were not at fault.
+        unreachable: Whether the ranks could not connect to each other or to the driver, as behind a firewall.
     """
 
     error: Exception
     transient: bool
     missing: bool = False
     survivors: Mapping[int, Message] = field(default_factory=dict)
+    unreachable: bool = field(default=False, kw_only=True)
 
 
 @dataclass(frozen=True)
 class RankFailure:
-    """How one rank failed, as it reports it to the driver.
+    """A rank's report of its exception.
 
-    own: whether the fault is its own. culprit: otherwise the rank because of which it failed, if it knows which.
+    `own` is True if the failure originated on this rank. Otherwise `culprit` is the rank that caused it, if known.
     """
 
     kind: str
@@ -61,7 +66,7 @@ class RankFailure:
 
     @classmethod
     def of(cls, error: BaseException, size: int) -> Self:
-        """Describes what a rank of a launch of `size` has raised."""
+        """Describe an exception raised by one of `size` ranks."""
         culprit = error.culprit if isinstance(error, CommError) else None
         if culprit is not None:
             culprit %= size  # in further process groups, servers have numbers after the ranks
@@ -81,15 +86,18 @@ class RankFailure:
         )
 
     def to_dict(self) -> dict[str, Any]:
-        """Returns the fields, as JSON has them."""
+        """Return the fields as a JSON-serializable dict."""
         return asdict(self)
 
 
 @dataclass
 class Evidence:
-    """What the driver knows about a failing launch, by rank.
+    """The information that the driver has collected about a failing launch.
 
-    hosts: where ranks run. failed: what they reported. lost: why a connection ended without a report.
+    Attributes:
+        hosts: Host and process of each connected rank.
+        failed: Failure report of each rank that sent one.
+        lost: Reason for each connection that ended without a report.
     """
 
     hosts: dict[int, str] = field(default_factory=dict)
@@ -97,42 +105,46 @@ class Evidence:
     lost: dict[int, str] = field(default_factory=dict)
 
     def cause(self, job_error: Exception) -> Failure:
-        """Returns a rank's own fault if there is one, else a lost rank, else the error of the job."""
+        """Find the root cause: a rank's own exception, otherwise a lost rank, otherwise the job's error."""
         for rank, failure in self.failed.items():
             if failure.own:
-                return self._own(rank, failure)
-        if UNREACHED in str(job_error):  # the others were ended because of it; if none reached it, none ever will
-            return Failure(job_error, transient=bool(self.hosts))
+                return self._rebuild_failure(rank, failure)
+        if isinstance(job_error, DriverUnreachableError):  # if no rank reached the driver, a restart will not help
+            return Failure(job_error, transient=bool(self.hosts), unreachable=True)
+        unreachable = any(failure.kind == RendezvousError.__name__ for failure in self.failed.values())
         blamed = [
             rank for rank, _ in Counter(f.culprit for f in self.failed.values()).most_common() if rank is not None
         ]
         lost = [rank for rank in blamed if rank not in self.failed] or list(self.lost) or blamed
         if lost:
-            return Failure(self._lost(lost[0]), transient=True)
-        transient = any(sign in f"{job_error} {job_error.__cause__}" for sign in LOST)
-        first = next(iter(self.failed.values()), None)
-        return Failure(job_error if first is None else TrainingError(first.text), transient or first is not None)
+            return Failure(self._build_lost_error(lost[0]), transient=True, unreachable=unreachable)
+        if first := next(iter(self.failed.values()), None):
+            return Failure(TrainingError(first.text), transient=True, unreachable=unreachable)
+        crashed = any(sign in f"{job_error} {job_error.__cause__}" for sign in LOST)
+        return Failure(job_error, transient=crashed or isinstance(job_error, WorkerExitError))
 
-    def _own(self, rank: int, failure: RankFailure) -> Failure:
+    def _rebuild_failure(self, rank: int, failure: RankFailure) -> Failure:
         cls = getattr(errors, failure.kind, None)
         if isinstance(cls, type) and issubclass(cls, SparkdlError):
             error: Exception = cls(failure.text)
         else:
-            error = TrainingError(f"{self._name(rank)} failed: {failure.kind}: {failure.text}")
-        error.add_note(f"On {self._name(rank)}:\n{failure.traceback}")
+            error = TrainingError(f"{self._describe_rank(rank)} failed: {failure.kind}: {failure.text}")
+        add_note(error, f"On {self._describe_rank(rank)}:\n{failure.traceback}")
         return Failure(error, failure.transient, failure.missing)
 
-    def _lost(self, rank: int) -> TrainingError:
-        """The error for a rank that died or froze ("lost"), or that only the driver can still reach ("cut off")."""
-        accounts = [f for f in self.failed.values() if f.culprit == rank]
-        accounts.sort(key=lambda f: f.kind == PeerAborted.__name__)  # first those who noticed it themselves
-        seen = accounts[0].text if accounts else None
-        what = "cut off" if rank in self.failed else "lost"
-        error = TrainingError(f"{self._name(rank)} was {what}: {self.lost.get(rank) or seen or 'it does not answer'}")
-        if seen is not None:
-            error.add_note(f"As another rank saw it: {seen}")
+    def _build_lost_error(self, rank: int) -> TrainingError:
+        """Build the error for a rank that died or hung ("lost") or that only the driver can reach ("cut off")."""
+        reports = [f for f in self.failed.values() if f.culprit == rank]
+        reports.sort(key=lambda f: f.kind == PeerAborted.__name__)  # first-hand reports first
+        report = reports[0].text if reports else None
+        status = "cut off" if rank in self.failed else "lost"
+        error = TrainingError(
+            f"{self._describe_rank(rank)} was {status}: {self.lost.get(rank) or report or 'it does not answer'}"
+        )
+        if report is not None:
+            add_note(error, f"Reported by another rank: {report}")
         return error
 
-    def _name(self, rank: int) -> str:
+    def _describe_rank(self, rank: int) -> str:
         host = self.hosts.get(rank)
         return f"rank {rank}" if host is None else f"rank {rank} (host {host})"

@@ -1,8 +1,7 @@
-"""Recovery from a lost worker with what the surviving workers hold.
+"""Recover from a lost worker using the state of the surviving workers.
 
-The newest state that the driver has may be an epoch old. In some modes every worker, or its neighbour, holds a part of
-a newer one. Such workers send their part to the driver before they end (`WorkerSteps.survivor_state`), and the mode
-makes the state of the next launch from the parts (`PeerStrategy.recover`).
+The driver's latest state may be an epoch old. In some strategies the survivors hold a newer one. They send it to the
+driver before exiting (`WorkerSteps.survivor_state`), and `PeerStrategy.recover` builds the next launch's state from it.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ METRIC_SUMS = "metrics"
 
 
 def send_survivor_state(link: Link, run: Run, arrays: Mapping[str, Array] | None) -> None:
-    """Sends the driver this rank's counters and what it holds, if anything."""
+    """Send this rank's counters and `arrays` to the driver, unless `arrays` is None."""
     if arrays is None:
         return
     try:
@@ -39,7 +38,7 @@ def send_survivor_state(link: Link, run: Run, arrays: Mapping[str, Array] | None
 
 @dataclass(frozen=True)
 class SurvivorStates:
-    """What the survivors of a launch of `size` ranks sent: their counters and arrays, by rank. All are in one epoch."""
+    """Counters and arrays, by rank, of the survivors among `size` ranks. All belong to the same epoch."""
 
     size: int
     counters: Mapping[int, Mapping[str, Any]]
@@ -47,32 +46,32 @@ class SurvivorStates:
 
     @classmethod
     def of(cls, found: Mapping[int, Message], run: Run, size: int, steps_per_epoch: int) -> SurvivorStates | None:
-        """Returns None without survivors, or where one of them has gone past the epoch that the driver is in."""
+        """Parse the survivors' messages. Return None if there are none or one is not in the driver's epoch."""
         counters = {rank: message.data["run"] for rank, message in found.items()}
-        here = [c for c in counters.values() if c["epoch"] == run.epoch and c["step_in_epoch"] <= steps_per_epoch]
-        if not here or len(here) < len(counters):
+        current = [c for c in counters.values() if c["epoch"] == run.epoch and c["step_in_epoch"] <= steps_per_epoch]
+        if not current or len(current) < len(counters):
             return None
         return cls(size, counters, {rank: message.arrays for rank, message in found.items()})
 
     @property
     def furthest(self) -> int:
-        """The rank with the most steps."""
+        """The surviving rank that has completed the most steps."""
         return max(self.counters, key=lambda rank: (self.counters[rank]["step"], -rank))
 
     def count(self, run: Run) -> None:
-        """Gives run the counters of the furthest rank, and the survivors' figures of the epoch so far."""
-        begun = run.step - run.step_in_epoch
+        """Set `run` to the counters of the most advanced rank and to the survivors' summed epoch metrics."""
+        epoch_start = run.step - run.step_in_epoch
         run.count_from(self.counters[self.furthest])
-        run.step_in_epoch = run.step - begun  # an interrupted step may have made its update
+        run.step_in_epoch = run.step - epoch_start  # an interrupted step may have made its update
         run.epoch_metrics = np.sum([arrays[METRIC_SUMS] for arrays in self.arrays.values()], axis=0)
 
     def rows(self, name: str, lost: float = 1.0) -> Array:
-        """Returns an array of every rank as rows (size, ...). A lost rank's is `lost` times the survivors' mean."""
+        """Stack one array of all ranks to (size, ...), using `lost` times the survivors' mean for lost ranks."""
         known = {rank: arrays[name] for rank, arrays in self.arrays.items()}
-        some = next(iter(known.values()))
-        mean = (lost * np.mean(list(known.values()), axis=0)).astype(some.dtype)
+        sample = next(iter(known.values()))
+        mean = (lost * np.mean(list(known.values()), axis=0)).astype(sample.dtype)
         return np.stack([known.get(rank, mean) for rank in range(self.size)])
 
     def names(self) -> list[str]:
-        """Returns the names of the survivors' arrays, apart from their figures."""
+        """Return the names of the survivors' arrays, excluding the metrics."""
         return sorted(set(next(iter(self.arrays.values()))) - {METRIC_SUMS})

@@ -1,7 +1,7 @@
-"""A run's state where no rank holds all of it: every rank gets its part, and the driver puts the parts together.
+"""Partition the training state over ranks, and reassemble it on the driver.
 
-The driver keeps the whole state under the names and in the order that one process would use. So checkpoints and models
-do not show how a net was divided, and another number of workers, or another mode, can go on from them.
+The driver keeps the full state in the layout of a single process. Checkpoints and models therefore do not depend on the
+partitioning, and can be resumed with another worker count or strategy.
 """
 
 from __future__ import annotations
@@ -26,22 +26,22 @@ __all__ = ["ModelPart", "ParameterSlice", "PartCollector", "StateParts", "is_div
 
 STATES = (MessageKind.STATE, MessageKind.EPOCH)
 MEMORIES = f"strategy/{BY_RANK}{MEMORY}"
-"""Names of what compressors remember: rows with an entry for each trainable parameter."""
+"""Key prefix of error-feedback residuals, which have shape (replicas, trainable parameters)."""
 
 
 def is_divided(name: str) -> bool:
-    """Whether an array of a `RunState` has an entry for each parameter."""
+    """Return whether the named array of a `RunState` has one entry per parameter and is thus partitioned."""
     return name == "params" or (name.startswith("opt/") and name != "opt/t")  # t counts updates
 
 
 class ParameterSlice(NamedTuple):
-    """The slice `at` of a parameter, seen in another shape if one is given."""
+    """The index `at` into a parameter, which is first reshaped to `shape` if that is given."""
 
     at: tuple[Any, ...]
     shape: tuple[int, ...] | None = None
 
     def of(self, whole: Array) -> Array:
-        """Returns it as a view of the whole parameter."""
+        """Return this slice as a view of the full parameter."""
         view: Array = (whole if self.shape is None else whole.reshape(self.shape))[self.at]
         return view
 
@@ -51,9 +51,12 @@ WHOLE = ParameterSlice(())
 
 @dataclass(frozen=True)
 class ModelPart:
-    """Which parameters a rank holds: `own` is the layout of its flat vector, `whole` that of the model's.
+    """The model partition that a rank holds.
 
-    slices: of parameters, by name, of which the rank has no more than that.
+    Attributes:
+        own: Layout of the rank's flat vector.
+        whole: Layout of the full model's flat vector.
+        slices: The rank's slice of each parameter that it holds only in part.
     """
 
     own: Layout
@@ -61,37 +64,39 @@ class ModelPart:
     slices: Mapping[str, ParameterSlice] = field(default_factory=dict)
 
     def take(self, whole: Array) -> Array:
-        """Returns this part of the model's parameters, or of a slot of the optimizer, as a new vector."""
+        """Copy this partition out of a full parameter or optimizer state vector."""
         own = mapped_zeros((self._length(whole),), whole.dtype)
-        for here, there in self._views(own, whole):
-            here[...] = there
+        for local, full in self._views(own, whole):
+            local[...] = full
         return own
 
     def put(self, own: Array, whole: Array) -> None:
-        """Writes this part into the whole vector, in place."""
+        """Write this partition into the full vector, in place."""
         if own.shape != (self._length(whole),) or own.dtype != whole.dtype:
-            raise TrainingError(f"a worker reports {own.dtype} {own.shape} for {self._length(whole):,} {whole.dtype}.")
-        for here, there in self._views(own, whole):
-            there[...] = here
+            raise TrainingError(
+                f"A worker's model partition must have {self._length(whole):,} {whole.dtype} values; "
+                f"got {own.dtype} of shape {own.shape}."
+            )
+        for local, full in self._views(own, whole):
+            full[...] = local
 
     def _length(self, whole: Array) -> int:
         return self.own.size if whole.size == self.whole.size else self.own.num_trainable
 
     def _views(self, own: Array, whole: Array) -> Iterator[tuple[Array, Array]]:
-        """The same parameters in both vectors; slots have no buffers."""
+        """Yield matching views of each parameter in both vectors. Optimizer state excludes buffers."""
         places = {s.name: s for s in self.whole.segments}
         for s in self.own.segments[: None if own.size == self.own.size else len(self.own.trainable_segments)]:
-            there = places[s.name]
-            view = self.slices.get(s.name, WHOLE).of(whole[there.start : there.stop].reshape(there.shape))
+            full = places[s.name]
+            view = self.slices.get(s.name, WHOLE).of(whole[full.start : full.stop].reshape(full.shape))
             yield own[s.start : s.stop].reshape(view.shape), view
 
 
 @dataclass(frozen=True)
 class StateParts:
-    """How a run's state is spread: rank r holds `parts[of_rank[r]]`. Several ranks may hold the same part.
+    """The partitioning of the training state: rank r holds `parts[of_rank[r]]`, possibly as one of several replicas.
 
-    rows: where ranks remember something of their own for each parameter, rank r's is a part of row `rows[r]`. No two
-    ranks have an entry in common.
+    The error-feedback residuals of rank r go into row `rows[r]` of the full residual array, without overlap.
     """
 
     parts: tuple[ModelPart, ...]
@@ -99,18 +104,18 @@ class StateParts:
     rows: tuple[int, ...] = ()
 
     def take(self, part: int, arrays: Mapping[str, Array]) -> Iterator[tuple[str, Array]]:
-        """Yields what the ranks of a part need of the arrays of a `RunState`, one after the other."""
-        held = self.parts[part]
+        """Yield (name, array) pairs of a `RunState`, reduced to one partition."""
+        partition = self.parts[part]
         for name, a in arrays.items():
             if is_divided(name):
-                yield name, held.take(a)
-            elif name.startswith(MEMORIES) and a.shape[1:] == (held.whole.num_trainable,):
-                yield name, np.stack([held.take(row) for row in a])
+                yield name, partition.take(a)
+            elif name.startswith(MEMORIES) and a.shape[1:] == (partition.whole.num_trainable,):
+                yield name, np.stack([partition.take(row) for row in a])
             else:
                 yield name, a
 
     def put(self, rank: int, arrays: Mapping[str, Array], whole: dict[str, Array]) -> None:
-        """Writes what a rank reports into the whole arrays, in place; adds those for memories."""
+        """Write a rank's arrays into the full state in place, allocating residual arrays as needed."""
         part = self.parts[self.of_rank[rank]]
         for name, a in arrays.items():
             if name.startswith(MEMORIES):
@@ -124,38 +129,37 @@ class StateParts:
 
 
 class PartCollector:
-    """Receives the parts of a state on the driver. A state counts as reported once all of them are there.
+    """Assemble a full training state on the driver from the PART messages of all ranks.
 
-    Every rank sends a message of its own. It has the rank's part, if no rank before it holds the same, and what the
-    rank's compressor remembers. The rest of the state comes from rank 0. No rank can be at the next state before the
-    driver has answered rank 0.
+    Each rank sends its error-feedback residuals, and the first replica of each partition also sends the partition. The
+    rest comes from rank 0. States cannot interleave, because rank 0 waits for the driver's answer to each.
     """
 
     def __init__(self, parts: StateParts, run: Run) -> None:
         self._parts, self._run = parts, run
-        self._found: dict[int, Mapping[str, Array]] = {}
+        self._received: dict[int, Mapping[str, Array]] = {}
         self._state: Report | None = None
 
     def take(self, report: Report) -> Report | None:
-        """Returns the report, unless it is a part or must wait for others: then the state, once it is whole, or None.
+        """Buffer state reports and return the assembled one when complete, else None. Other reports pass through.
 
-        The arrays of a whole state are those of the run, which the parts have been written into.
+        The assembled report shares its arrays with the run.
         """
         kind, _, arrays = report.message
         if kind == MessageKind.PART:
-            self._found[report.rank] = arrays
+            self._received[report.rank] = arrays
         elif kind in STATES:
             self._state = report
         else:
             return report
-        if self._state is None or len(self._found) < len(self._parts.of_rank):
+        if self._state is None or len(self._received) < len(self._parts.of_rank):
             return None
         (rank, message), self._state = self._state, None
-        return Report(rank, Message(message.kind, message.data, {**message.arrays, **self._joined()}))
+        return Report(rank, Message(message.kind, message.data, {**message.arrays, **self._assemble()}))
 
-    def _joined(self) -> dict[str, Array]:
+    def _assemble(self) -> dict[str, Array]:
         run = self._run
         whole = {"params": run.params} | {f"opt/{name}": slot for name, slot in run.opt_state.items()}
-        while self._found:  # each part leaves the memory before the next is copied
-            self._parts.put(*self._found.popitem(), whole)
+        while self._received:  # free each partition before copying the next
+            self._parts.put(*self._received.popitem(), whole)
         return whole

@@ -1,4 +1,4 @@
-"""The default mode: allreduce wherever all workers can run at once and reach each other, else tree aggregation."""
+"""The default strategy: allreduce if possible, otherwise tree aggregation."""
 
 from __future__ import annotations
 
@@ -20,59 +20,62 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Auto:
-    """Chooses between allreduce and tree aggregation, which give the same weights to rounding; the log says why.
+    """Choose allreduce or tree aggregation, and log the reason. Both give the same weights up to rounding.
 
-    An update costs milliseconds by allreduce, and tenths of a second by tree aggregation, which is a Spark job each
-    time. But allreduce needs a task slot for every worker at the same time, no dynamic allocation, and a network in
-    which executors reach each other and the driver: where they turn out not to, the fit goes on by tree aggregation.
-    Threads of one process take tree aggregation, which costs them nothing.
+    A step costs milliseconds with allreduce, and tenths of a second with tree aggregation, which runs a Spark job per
+    step. Allreduce needs a task slot for every worker at once (on fixed or dynamically allocated executors), and
+    executors that can connect to each other and to the driver. Otherwise the fit uses tree aggregation. Threads of one
+    process always use tree aggregation, which has no overhead there.
     """
 
     def placement(self, workers: int) -> Placement:
-        """As `Strategy.placement`: every worker trains."""
+        """Return the assignment of rows to workers: one shard each."""
         return Placement.of(workers)
 
     def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
-        """As `Strategy.plan`: the mode that was chosen."""
-        obstacle = _obstacle(workers, slots)
+        """Choose the strategy and the worker count for a cluster.
+
+        Args:
+            workers: Requested number of workers, or 0 for the default.
+            slots: Task slots of the cluster.
+
+        Returns:
+            The chosen strategy and the number of workers (0 lets the backend choose).
+        """
+        obstacle = _find_obstacle(workers, slots)
         if obstacle is not None:
-            threads = slots.within == "process"  # whom it costs nothing
+            threads = slots.within == "process"  # no slowdown to warn of
             log.log(logging.INFO if threads else logging.WARNING, "training by tree aggregation: %s", obstacle)
             return TreeAggregate(), workers
-        strategy, workers = AllReduce(few_slots="tree_aggregate").plan(workers, slots)
-        log.info("training by allreduce: %s can run at once", _count(workers))
+        strategy, workers = AllReduce(on_insufficient_slots="tree_aggregate").plan(workers, slots)
+        log.info("training by allreduce: %s can run at once", _format_workers(workers))
         return strategy, workers
 
     def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
-        """As `Strategy.train`, by the mode that suits the backend at this moment."""
+        """Run `loop` over `shards` with the strategy that suits the backend's current slots."""
         self.plan(len(shards.handles), backend.slots())[0].train(loop, shards, backend)
 
     def simulated(self, workers: int) -> SimulatedMode:
-        """As `Strategy.simulated`: of allreduce."""
+        """Return the simulator's model of allreduce on `workers` workers."""
         return AllReduce().simulated(workers)
 
 
-def _obstacle(workers: int, slots: Slots) -> str | None:
-    """Why workers cannot, or need not, train among themselves."""
+def _find_obstacle(workers: int, slots: Slots) -> str | None:
+    """Return the reason for not using allreduce, or None if there is none."""
     if slots.within == "process":
         return "the workers are threads of one process"
-    if slots.dynamic:
-        return (
-            "spark.dynamicAllocation.enabled is true, so that the number of executors changes. For allreduce, which is "
-            "faster, set it to false and give the number of executors"
-        )
     if slots.unreached:
         return (
-            f"executors cannot connect with this process at {slots.unreached}. For allreduce, which is faster, run it "
+            f"executors cannot connect to this process at {slots.unreached}. For allreduce, which is faster, run it "
             "in the cluster's network"
         )
-    if slots.tasks is not None and slots.tasks < (workers or 1):
+    if slots.capacity is not None and slots.capacity < (workers or 1):
         return (
-            f"{_count(workers or 1)} cannot run at once, since this cluster has {slots.tasks} task slots. For "
+            f"{_format_workers(workers or 1)} cannot run at once: this cluster has {slots.capacity} task slots. For "
             "allreduce, which is faster, lower training.workers, or add executors or cores"
         )
     return None
 
 
-def _count(workers: int) -> str:
+def _format_workers(workers: int) -> str:
     return f"{workers} worker" + "s" * (workers != 1)

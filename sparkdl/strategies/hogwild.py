@@ -5,18 +5,16 @@ Niu et al. 2011 (HOGWILD!, arXiv:1106.5730).
 
 from __future__ import annotations
 
-import os
-import tempfile
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm import Transport, allgather, barrier, broadcast
+from sparkdl.comm import Transport, allgather, barrier
+from sparkdl.comm.transport.memory_sharing import shared_zeros
 from sparkdl.distributed.context import BY_RANK, WorkerContext, WorkerSteps
 from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.distributed.reduce.reduction import reducer_for
@@ -28,27 +26,26 @@ from sparkdl.train import Part, Run, StepSums, StepVector, apply_update
 
 __all__ = ["Hogwild"]
 
-PATH_BYTES = 4096
-
 
 @dataclass(frozen=True)
 class Hogwild(PeerStrategy):
-    """Every worker reads the weights as they are, trains a minibatch, and adds what its optimizer makes of it.
+    """Lock-free asynchronous SGD on weights that the workers of one host keep in shared memory.
 
-    Only entries that the update changes are written. Two workers that write the same entry at once may lose one of the
-    two additions; where gradients are sparse that is rare, and with disjoint ones the result is the serial one. Each
-    worker has optimizer slots of its own. A queue assigns the minibatches of an epoch to free workers. All
-    workers must run on one host, as the tasks of one executor or of local[N] do.
+    Each worker reads the weights, computes an update with its own optimizer state, and adds the nonzero entries.
+    Concurrent writes to one entry may lose an update, which is rare with sparse gradients; disjoint gradients give the
+    serial result. A work queue assigns minibatches to idle workers. All workers must run on one host, for example in
+    one executor or under local[N]. The size of /dev/shm does not limit the model.
 
-    The history has the staleness: how many updates others made between a worker's read and its write.
+    The history records `staleness`, the number of other updates between a worker's read and its write. See
+    `PeerStrategy` for the arguments.
     """
 
     def simulated(self, workers: int) -> SimulatedMode:
-        """As `Strategy.simulated`."""
+        """Return the simulator's model of shared-memory training."""
         return SimulatedSharedMemory()
 
     def recover(self, run: Run, survivors: SurvivorStates) -> bool:
-        """The workers that are left still have the weights in memory."""
+        """Restore `run` from the surviving workers, which still map the latest weights. Always returns True."""
         survivors.count(run)
         run.params[...] = survivors.arrays[survivors.furthest]["params"]
         for name in set(survivors.names()) - {"params"}:
@@ -56,12 +53,12 @@ class Hogwild(PeerStrategy):
         return True
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
-        """As `PeerStrategy.steps`."""
+        """Create the Hogwild training step for the rank of `context`."""
         return _HogwildSteps(context)
 
 
 class _HogwildSteps(AsyncSteps):
-    """`weights` (n,) and `counts` (P,), the updates that each worker has made, lie in memory that all ranks map."""
+    """Hogwild on one rank. The weights (n,) and the per-worker update counts (P,) are in shared memory."""
 
     def __init__(self, context: WorkerContext) -> None:
         _check_one_host(context.comm)
@@ -69,10 +66,15 @@ class _HogwildSteps(AsyncSteps):
         params, size = context.run.params, context.comm.size
         self._reducer = reducer_for("auto", context)
         self._sums = StepVector.empty(context.task.model.layout, params.dtype)
-        at = -(-params.nbytes // 64) * 64
-        memory = _shared_memory(context.comm, at + 8 * size)
+        counts_offset = -(-params.nbytes // 64) * 64
+        memory = shared_zeros(context.comm, counts_offset + 8 * size)
+        if memory is None:
+            raise ConfigError(
+                f"Hogwild needs {params.nbytes / 1e6:.1f} MB of shared memory, but its workers can share neither "
+                "memory nor a temporary file of that size. Run them in one executor, or use the allreduce strategy."
+            )
         self._weights: Array = memory[: params.nbytes].view(params.dtype)
-        self._counts: Array = memory[at:].view(np.int64)
+        self._counts: Array = memory[counts_offset:].view(np.int64)
         self._staleness: list[int] = []
         context.restore_own(self.own_state())
         if context.comm.rank == 0:
@@ -84,25 +86,28 @@ class _HogwildSteps(AsyncSteps):
 
     def update(self, epoch: int, index: int) -> tuple[Part, StepSums]:
         context, weights, started = self.context, self._weights, time.perf_counter()
-        seen = int(self._counts.sum())
-        read: Array = weights.copy()
-        context.run.params[...] = read
+        updates_before = int(self._counts.sum())
+        snapshot: Array = weights.copy()
+        context.run.params[...] = snapshot
         part = context.worker.gradient(context.run.params, epoch, index, self._sums)
-        made = apply_update(context.task, context.run, self._sums)
+        sums = apply_update(context.task, context.run, self._sums)
         change = context.run.params
-        change -= read
-        self._staleness.append(int(self._counts.sum()) - seen)
+        change -= snapshot
+        self._staleness.append(int(self._counts.sum()) - updates_before)
         np.add(weights, change, out=weights, where=change != 0)
         self._counts[context.comm.rank] += 1
         context.record_time(started, part.data_s, 0.0)
-        return part, made
+        return part, sums
 
     def parameters(self) -> Array:
-        """The weights, between two epochs."""
+        """Return a consistent copy of the shared weights. All ranks call this together."""
         barrier(self.context.comm)
         self.context.run.params[...] = self._weights
         barrier(self.context.comm)  # no rank writes before all have read
         return self.context.run.params
+
+    def counts_own_skips(self) -> bool:
+        return True
 
     def own_state(self) -> Mapping[str, Array]:
         return {f"opt/{name}": slot for name, slot in self.context.run.opt_state.items()}
@@ -112,37 +117,19 @@ class _HogwildSteps(AsyncSteps):
 
     def figures(self) -> dict[str, Any]:
         size, rank = self.context.comm.size, self.context.comm.rank
-        table = np.zeros(2 * size)
-        table[2 * rank : 2 * rank + 2] = sum(self._staleness), max(self._staleness, default=0)
-        allgather(self.context.comm, table, tuple(range(0, 2 * size + 1, 2)))
+        per_rank = np.zeros(2 * size)
+        per_rank[2 * rank : 2 * rank + 2] = sum(self._staleness), max(self._staleness, default=0)
+        allgather(self.context.comm, per_rank, tuple(range(0, 2 * size + 1, 2)))
         counts = np.array([len(self._staleness)], np.float64)
         self.allreduce(counts)
         self._staleness = []
-        mean, most = table[::2].sum() / max(counts[0], 1), table[1::2].max()
-        return super().figures() | {"staleness": float(mean), "staleness_max": int(most)}
+        mean, maximum = per_rank[::2].sum() / max(counts[0], 1), per_rank[1::2].max()
+        return super().figures() | {"staleness": float(mean), "staleness_max": int(maximum)}
 
 
 def _check_one_host(comm: Transport) -> None:
     if len(set(comm.hosts)) > 1:
         raise ConfigError(
-            f'strategy.name = "hogwild" shares memory among workers of one host; these run on {len(set(comm.hosts))}. '
-            "Give one executor as many cores as there are workers, or take parameter_server, gossip or allreduce."
+            f"Hogwild requires all workers on one host, but they run on {len(set(comm.hosts))} hosts. "
+            "Give one executor as many cores as there are workers, or use parameter_server, gossip or allreduce."
         )
-
-
-def _shared_memory(comm: Transport, nbytes: int) -> Array:
-    """Zeroed bytes (nbytes,) that all ranks of this host map; nothing is left behind once they have ended."""
-    name = np.zeros(PATH_BYTES, np.uint8)
-    if comm.rank == 0:
-        folder = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
-        descriptor, path = tempfile.mkstemp(prefix="sparkdl-", dir=folder)
-        os.truncate(descriptor, nbytes)
-        os.close(descriptor)
-        name[: len(os.fsencode(path))] = np.frombuffer(os.fsencode(path), np.uint8)
-    broadcast(comm, name)
-    path = os.fsdecode(bytes(name).rstrip(b"\0"))
-    memory: Array = np.memmap(path, np.uint8, "r+", shape=(nbytes,))
-    barrier(comm)
-    if comm.rank == 0:
-        Path(path).unlink()
-    return memory.view(np.ndarray)

@@ -1,4 +1,4 @@
-"""Modes in which workers communicate with each other: launches them, and again after a failure."""
+"""Base class of the strategies whose workers communicate directly. It launches them and restarts them on failure."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ from abc import ABC, abstractmethod
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Literal
+from typing import Any, Literal
 
 from sparkdl.backends.base import Backend, GroupId, Shards, Slots
+from sparkdl.backends.errors import InsufficientSlotsError
 from sparkdl.comm import TransportOptions
 from sparkdl.comm.transport.auth import Identity
 from sparkdl.comm.transport.tls import with_certificate
@@ -24,7 +25,7 @@ from sparkdl.distributed.failure import Failure
 from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.distributed.state_parts import StateParts
 from sparkdl.distributed.worker.main import DriverAddress, WorkerJob, run_rank
-from sparkdl.errors import ConfigError, InvalidValueError
+from sparkdl.errors import ConfigError
 from sparkdl.fields import NATURAL, check_fields
 from sparkdl.simulate import SimulatedMode
 from sparkdl.strategies.base import Strategy
@@ -37,128 +38,162 @@ log = logging.getLogger(__name__)
 
 SLOTS_S = 60.0  # how long to wait for the slots of lost executors to come back
 POLL_S = 0.5
-MARGIN_BYTES = 1 << 20  # that a report may hold besides the run's own arrays
-OWN_VECTORS = 3  # a rank may have, like the parameters and beside slots: weights, two memories or public copies
+MAX_DEFAULT_WORKERS = 1 << 16
+NETWORK_ADVICE = (
+    "Executors must be able to connect to each other and to the driver; see port_range, interface and cidr in "
+    "strategy.network"
+)
+MARGIN_BYTES = 1 << 20  # allowance in a report beyond the arrays of the training state
+OWN_VECTORS = 3  # extra parameter-sized vectors per rank: local weights, and two residuals or gossip copies
 
 
 @dataclass(frozen=True)
 class PeerStrategy(ABC):
-    """Base of the modes in which workers communicate with each other. A subclass says how they make a step.
+    """Base class of the strategies whose workers communicate directly. Subclasses define the training step.
 
-    All workers run at the same time; on Spark in one barrier stage. A worker that fails, freezes or is cut off is
-    noticed within `network.timeout_s`. Then all workers end and are started again, at most `max_restarts` times, from
-    the last state that the driver has: that of the last epoch or checkpoint. Some modes lose less, because the
-    surviving workers hold the newest state (`recover`).
+    All workers run at the same time, on Spark as the tasks of one stage. A worker that crashes, hangs or loses its
+    connection is detected within `network.timeout_s`. All workers then restart from the last epoch or checkpoint, or
+    from the surviving workers' state if the strategy implements `recover`.
 
-    few_slots: what to do where fewer tasks can run at once than there are workers. "error" refuses, "run" takes as many
-    workers as there are slots, "tree_aggregate" trains through the driver instead, which also replaces this mode where
-    workers cannot reach each other. min_workers: with how few workers training may go on after executors are lost (0:
-    all must come back first). Those that come back later take part again from the next epoch on.
+    Args:
+        max_restarts: Maximum number of restarts after transient failures.
+        min_workers: Fewest workers to continue with if executors are lost or not granted. 0 requires all of them. Lost
+            executors that come back rejoin at the next epoch.
+        on_insufficient_slots: What to do if there are fewer task slots than workers. "error" raises, "run" uses the
+            available slots, and "tree_aggregate" trains through the driver. The last also applies if the workers cannot
+            connect to each other, and warns of any dropped option that affects the weights.
+        network: Timeouts, addresses and encryption of the connections.
     """
 
     max_restarts: int = field(default=3, kw_only=True, metadata=NATURAL)
     min_workers: int = field(default=0, kw_only=True, metadata=NATURAL)
-    few_slots: Literal["error", "run", "tree_aggregate"] = field(default="error", kw_only=True)
+    on_insufficient_slots: Literal["error", "run", "tree_aggregate"] = field(default="error", kw_only=True)
     network: TransportOptions = field(default_factory=TransportOptions, kw_only=True)
 
     def __post_init__(self) -> None:
         check_fields(self)
-        if self.few_slots not in ("error", "run", "tree_aggregate"):
-            raise InvalidValueError(f'few_slots must be "error", "run" or "tree_aggregate"; got {self.few_slots!r}.')
 
     @abstractmethod
     def steps(self, context: WorkerContext) -> WorkerSteps:
-        """Returns what makes this mode's steps on one rank. All ranks call it together."""
+        """Create the training step implementation for the rank of `context`. All ranks call this together."""
 
     @abstractmethod
     def simulated(self, workers: int) -> SimulatedMode:
-        """As `Strategy.simulated`."""
+        """Return the simulator's model of this strategy on `workers` workers."""
 
-    def check(self, task: Task, workers: int) -> None:  # noqa: B027  # most modes go with any task
-        """Raises ConfigError, or warns, where the mode does not suit the task. Called before the first launch."""
+    def check(self, task: Task, workers: int) -> None:  # noqa: B027  # an optional hook
+        """Validate the fit before the first launch, raising ConfigError if this strategy cannot run it."""
 
     def state_parts(self, task: Task, workers: int) -> StateParts | None:
-        """Returns how the run's state is spread over the workers; None where each of them holds all of it."""
+        """Return how the training state is partitioned over the workers, or None if each holds all of it."""
         return None
 
     def recover(self, run: Run, survivors: SurvivorStates) -> bool:
-        """Brings run to where the surviving workers stood when another was lost; False leaves it as it is."""
+        """Update `run` in place from the workers that survived a failure, and return whether that was done."""
         return False
 
     def workers_within(self, slots: int) -> int:
-        """Returns on how many workers this mode can train with so many slots, at most; 0 where they do not suffice."""
+        """Return the largest usable worker count for `slots` task slots, or 0 if there are too few."""
         return slots
 
     def placement(self, workers: int) -> Placement:
-        """As `Strategy.placement`: every worker trains."""
+        """Return the assignment of rows to workers. By default, every worker gets one shard."""
         return Placement.of(workers)
 
-    def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
-        """Returns this strategy, or the one that few_slots names, and the number of workers (0: the backend's).
+    def create_fallback(self) -> Any:
+        """Return the strategy that trains through the driver when the workers cannot run together."""
+        return TreeAggregate()
 
-        Errors: ConfigError where all workers cannot run at once.
+    def describe_fallback_changes(self) -> list[str]:
+        """List the features that affect the trained weights and that tree aggregation does not have."""
+        return [f"the {type(self).__name__} algorithm and all of its options"]
+
+    def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
+        """Choose the strategy and the worker count for a cluster, before any data is read.
+
+        Args:
+            workers: Requested number of workers, or 0 for the default.
+            slots: Task slots of the cluster.
+
+        Returns:
+            This strategy or its fallback, and the number of workers (0 lets the backend choose).
+
+        Raises:
+            ConfigError: If the workers cannot all run at once or cannot reach the driver, and no fallback is allowed.
         """
-        if slots.dynamic:
-            return self._instead(
-                "Workers that train together need a fixed number of executors, but spark.dynamicAllocation.enabled is "
-                "true",
-                "Set it to false and give the number of executors",
-                workers,
+        if slots.unreached and self.network.port_range is None:  # the probe did not try the ports of a range
+            self._allow_fallback(
+                f"The workers must connect to this process, but executors cannot reach it at {slots.unreached}",
+                "Run it inside the cluster's network, open ports and list them in strategy.network.port_range",
             )
-        if slots.unreached and self.network.port_range is None:  # of other ports nothing is known
-            return self._instead(
-                f"Workers that train together connect with this process, but executors cannot reach it at "
-                f"{slots.unreached}",
-                "Run it in the cluster's network, or open ports to it and name them in strategy.network.port_range",
-                workers,
-            )
-        usable = self.workers_within(slots.tasks or 0) or slots.tasks or 0  # `placement` says why it is too few
-        if slots.tasks is None or (workers or 1) <= slots.tasks:
+            return self.create_fallback(), workers
+        capacity = slots.capacity
+        if slots.dynamic and not workers:
+            # The default is only a guess at what the cluster will grant, so fewer workers are acceptable.
+            counts = range(slots.default or slots.tasks or 1, (capacity or MAX_DEFAULT_WORKERS) + 1)
+            if default := next(filter(None, map(self.workers_within, counts)), 0):
+                return replace(self, min_workers=self.min_workers or 1), default
+        usable = self.workers_within(capacity or 0) or capacity or 0  # if this is too few, `placement` explains why
+        if capacity is None or (workers or 1) <= capacity:
             return self, workers or usable
-        if self.few_slots == "run" and usable:
-            log.warning("training on %d workers instead of %d: there are no more slots", usable, workers)
+        if self.on_insufficient_slots == "run" and usable:
+            log.warning("training on %d workers instead of %d: there are no more task slots", usable, workers)
             return self, usable
-        return self._instead(
-            f"{workers or 1} workers that train together need as many task slots at once; this cluster has "
-            f"{slots.tasks}",
-            "Lower training.workers, add executors or cores (spark.task.cpus counts per task), set "
-            'strategy.few_slots = "run"',
-            workers,
+        self._allow_fallback(
+            f"Training on {workers or 1} workers requires that many task slots at once; this cluster "
+            f"{'can scale to' if slots.dynamic else 'has'} {capacity}",
+            'Use fewer workers, add executors or cores, set on_insufficient_slots to "run" to use the available slots',
         )
+        return self.create_fallback(), workers
 
     def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
-        """Trains loop.task over the shards, and starts again after failures that need not recur."""
+        """Train on the shards, restarting the workers after transient failures.
+
+        Args:
+            loop: Training loop, whose state is updated in place.
+            shards: One data shard per worker.
+            backend: Backend that runs the workers.
+
+        Raises:
+            TrainingError: If a failure is permanent or `max_restarts` is exceeded.
+        """
         restart, wanted = 0, len(shards.handles)
         self.check(loop.task, wanted)
         if self.state_parts(loop.task, wanted) is not None:
             loop.run.move_to_disk()
         with loop.watching(), ExitStack() as stack:
-            while not _is_over(loop):
-                failure = self._attempt(loop, shards, backend, restart, wanted)
+            while not _is_finished(loop):
+                failure = self._launch(loop, shards, backend, restart, wanted)
                 if failure is None:
-                    if not _is_over(loop):
-                        workers = self._workers_now(backend, len(shards.handles), wanted)
-                        shards = self._spread(loop.task, shards, backend, stack, workers)
-                    continue
-                if loop.run.stop_reason is not None:
-                    log.info("the workers ended while the fit was being stopped: %s", failure.error)
-                    return
-                if restart == 0 and self.few_slots == "tree_aggregate" and _is_unreachable(failure.error):
-                    log.warning(
-                        "%s. Training by tree aggregation instead, which is slower. Let executors connect with each "
-                        "other and with the driver; strategy.network has port_range, interface and cidr for that.",
-                        failure.error,
-                    )
-                    TreeAggregate().go_on(loop, shards, backend)
-                    return
-                if restart == self.max_restarts or not failure.transient:
+                    if not _is_finished(loop):
+                        workers = self._count_possible_workers(backend, len(shards.handles), wanted)
+                        shards = self._reshard(loop.task, shards, backend, stack, workers)
+                elif loop.run.stop_reason is not None:
+                    log.info("the workers exited while the fit was being stopped: %s", failure.error)
+                elif isinstance(failure.error, InsufficientSlotsError):
+                    if failure.transient:
+                        log.warning("another fit of this application holds the task slots; waiting for it")
+                        continue
+                    wanted = self._shrink_or_fall_back(failure.error)
+                    if not wanted:
+                        return self._continue_with_fallback(loop, shards, backend)
+                    shards = self._reshard(loop.task, shards, backend, stack, wanted)
+                elif failure.unreachable and restart == 0 and self.on_insufficient_slots == "tree_aggregate":
+                    self._warn_of_fallback(f"{str(failure.error).rstrip('.')}. {NETWORK_ADVICE}")
+                    return self._continue_with_fallback(loop, shards, backend)
+                elif restart == self.max_restarts or not failure.transient:
                     raise failure.error
-                restart += 1
-                self._go_back(loop, failure, len(shards.handles), restart)
-                shards = self._recovered(failure, shards, backend, stack, loop.task)
+                else:
+                    restart += 1
+                    self._roll_back(loop, failure, len(shards.handles), restart)
+                    shards = self._recover_shards(failure, shards, backend, stack, loop.task)
+        return None
 
-    def _attempt(self, loop: Loop, shards: Shards, backend: Backend, attempt: int, wanted: int) -> Failure | None:
-        """Launches the workers. They end after an epoch, without a failure, where more of those wanted can run."""
+    def _launch(self, loop: Loop, shards: Shards, backend: Backend, attempt: int, wanted: int) -> Failure | None:
+        """Launch the workers once and return the failure, if any.
+
+        The launch also ends cleanly after an epoch if more of the `wanted` workers can now get a slot.
+        """
         run, size = loop.run, len(shards.handles)
         group = GroupId(uuid.uuid4().hex, attempt, secrets.token_bytes(32))
         if run.step_in_epoch == 0:
@@ -168,13 +203,13 @@ class PeerStrategy(ABC):
         limit = (size + 2) * sum(a.nbytes for a in arrays.values()) + size * OWN_VECTORS * run.params.nbytes
         identity = Identity.of(size, size + 1, group.job_id, attempt, group.secret)
         network = with_certificate(self.network)
-        here = replace(network, interface=None, cidr=None, route_to=backend.driver_host)
+        driver_options = replace(network, interface=None, cidr=None, route_to=backend.driver_host)
         with ExitStack() as stack:
             parts = self.state_parts(loop.task, size)
-            fixed = replace(run, strategy_state={}).state().arrays  # the mode's own may change their shapes
+            fixed = replace(run, strategy_state={}).state().arrays  # strategy state may change shape
             if parts is not None:
                 fixed = {name: a for name, a in fixed.items() if name == "metrics"}
-            coordinator = stack.enter_context(Coordinator(identity, here, limit + MARGIN_BYTES, fixed))
+            coordinator = stack.enter_context(Coordinator(identity, driver_options, limit + MARGIN_BYTES, fixed))
             job = WorkerJob(
                 self,
                 replace(loop.task, info=shards.info),
@@ -183,88 +218,108 @@ class PeerStrategy(ABC):
                 () if parts is None else parts.of_rank,
             )
             shared = stack.enter_context(backend.share(job))
-            held = [arrays.items()] if parts is None else [parts.take(k, arrays) for k in range(len(parts.parts))]
-            states = [{name: stack.enter_context(backend.share(a)) for name, a in part} for part in held]
+            partitions = [arrays.items()] if parts is None else [parts.take(k, arrays) for k in range(len(parts.parts))]
+            states = [{name: stack.enter_context(backend.share(a)) for name, a in part} for part in partitions]
             driver = DriverAddress(group, (backend.driver_host, coordinator.port), network)
             peers = backend.run_peers(shards, partial(run_rank, driver, shared, states))
 
             def more_can_run() -> bool:
-                return self._workers_now(backend, size, wanted) > size
+                return self._count_possible_workers(backend, size, wanted) > size
 
             return Launch(loop, coordinator, peers, self.network, parts, more_can_run).follow()
 
-    def _go_back(self, loop: Loop, failure: Failure, workers: int, restart: int) -> None:
-        """Brings the run to where training goes on, and tells."""
+    def _roll_back(self, loop: Loop, failure: Failure, workers: int, restart: int) -> None:
+        """Set the training state to resume from, and log the restart."""
         survivors = SurvivorStates.of(failure.survivors, loop.run, workers, loop.task.steps_per_epoch)
         recovered = survivors is not None and self.recover(loop.run, survivors)
         loop.run.note_changed(None)  # survivors may have changed any row
         log.warning(
-            "%s; going on from %sepoch %d, step %d (restart %d of %d)",
+            "%s; resuming from %sepoch %d, step %d (restart %d of %d)",
             failure.error,
-            "what the surviving workers hold, " if recovered else "",
+            "the surviving workers' state, " if recovered else "",
             loop.run.epoch,
             loop.run.step,
             restart,
             self.max_restarts,
         )
 
-    def _recovered(self, failure: Failure, shards: Shards, backend: Backend, stack: ExitStack, task: Task) -> Shards:
-        """Returns the shards to go on with: the same, or fewer for fewer slots.
-
-        Lost ones are written before the next launch: within it, this could take longer than a rank may take to connect.
-        """
+    def _recover_shards(
+        self, failure: Failure, shards: Shards, backend: Backend, stack: ExitStack, task: Task
+    ) -> Shards:
+        """Return the shards for the next launch: the same ones repaired, or fewer if slots were lost."""
         wanted = len(shards.handles)
-        slots = _slots(backend, wanted)
+        slots = _wait_for_slots(backend, wanted)
         if slots < wanted:
             workers = self.workers_within(slots)
             if not self.min_workers or not workers or workers < self.min_workers:
                 raise failure.error
-            return self._spread(task, shards, backend, stack, workers)
+            return self._reshard(task, shards, backend, stack, workers)
         backend.heal(shards, failure.missing)
         return shards
 
-    def _workers_now(self, backend: Backend, size: int, wanted: int) -> int:
-        """Returns how many workers can train, `size` of those wanted or more, since slots may have come back."""
+    def _count_possible_workers(self, backend: Backend, size: int, wanted: int) -> int:
+        """Return the number of workers that could run now, between the current `size` and `wanted`."""
         slots = None if size == wanted else backend.slots_meanwhile()
         return size if slots is None else max(size, self.workers_within(min(slots, wanted)))
 
-    def _spread(self, task: Task, shards: Shards, backend: Backend, stack: ExitStack, workers: int) -> Shards:
-        """Returns the shards for so many workers, which live as long as the stack."""
+    def _reshard(self, task: Task, shards: Shards, backend: Backend, stack: ExitStack, workers: int) -> Shards:
+        """Reshard the data for `workers` workers. The new shards are deleted when `stack` closes."""
         if workers == len(shards.handles):
             return shards
-        log.warning("going on with %d workers instead of %d", workers, len(shards.handles))
+        log.warning("continuing with %d workers instead of %d", workers, len(shards.handles))
         placement = replace(self.placement(workers), ranges=task.training.virtual_workers)
         shards = backend.spread(shards, placement)
         stack.callback(shards.delete)
         return shards
 
-    def _instead(self, problem: str, remedy: str, workers: int) -> tuple[Strategy, int]:
-        if self.few_slots != "tree_aggregate":
-            raise ConfigError(
-                f'{problem}. {remedy}, or let strategy.few_slots = "tree_aggregate" train through the driver.'
+    def _shrink_or_fall_back(self, error: InsufficientSlotsError) -> int:
+        """Return the worker count to use after a partial start, or 0 for tree aggregation. Raise if neither applies."""
+        workers = self.workers_within(error.started or 0)
+        if (self.min_workers or self.on_insufficient_slots == "run") and workers >= max(1, self.min_workers):
+            return workers
+        if self.on_insufficient_slots != "tree_aggregate" or error.started == 0:
+            advice = ', or set on_insufficient_slots to "run" or "tree_aggregate"' if error.started else ""
+            raise InsufficientSlotsError(
+                f"{error}. Use fewer workers, free up the cluster or raise strategy.network.start_timeout_s{advice}.",
+                error.started,
             )
+        self._warn_of_fallback(str(error))
+        return 0
+
+    def _allow_fallback(self, problem: str, advice: str) -> None:
+        """Warn of the fallback to tree aggregation, or raise ConfigError if it is not enabled."""
+        if self.on_insufficient_slots != "tree_aggregate":
+            raise ConfigError(
+                f'{problem}. {advice}, or set on_insufficient_slots to "tree_aggregate" to train through the driver.'
+            )
+        self._warn_of_fallback(problem)
+
+    def _warn_of_fallback(self, problem: str) -> None:
         log.warning("%s. Training by tree aggregation instead, which is slower.", problem)
-        return TreeAggregate(), workers
+        if changes := self.describe_fallback_changes():
+            log.warning(
+                "The fallback to tree aggregation drops %s, so the trained weights can differ. To prevent this, set "
+                'on_insufficient_slots to "error" or "run".',
+                " and ".join(changes),
+            )
+
+    def _continue_with_fallback(self, loop: Loop, shards: Shards, backend: Backend) -> None:
+        loop.task = replace(loop.task, info=shards.info)  # the number of shards may have changed
+        self.create_fallback().go_on(loop, shards, backend)
 
 
-def _is_over(loop: Loop) -> bool:
-    """Whether no epoch is left to train."""
+def _is_finished(loop: Loop) -> bool:
+    """Return whether the fit was stopped or has finished its last epoch."""
     return loop.run.stop_reason is not None or loop.run.epoch >= loop.task.training.epochs
 
 
-def _is_unreachable(error: Exception) -> bool:
-    """Whether workers could not start together, or not connect with each other or with the driver."""
-    signs = ("the ranks could not connect", "cannot reach the driver", "the workers could not start together")
-    return any(said in str(error) for said in signs)
-
-
-def _slots(backend: Backend, wanted: int) -> int:
-    """Returns the number of task slots, at most `wanted`, after waiting for lost ones to come back."""
+def _wait_for_slots(backend: Backend, wanted: int) -> int:
+    """Wait up to `SLOTS_S` for lost executors to return, then return the slot count, capped at `wanted`."""
     deadline = time.monotonic() + SLOTS_S
     while True:
-        found = backend.slots().tasks
-        if found is None or found >= wanted:
+        slots = backend.slots()
+        if slots.dynamic or slots.tasks is None or slots.tasks >= wanted:  # dynamic: the launch requests executors
             return wanted
         if time.monotonic() >= deadline:
-            return found
+            return slots.tasks
         time.sleep(POLL_S)

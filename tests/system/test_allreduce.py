@@ -25,7 +25,7 @@ from pyspark.sql import DataFrame, SparkSession
 from sparkdl import nn
 from sparkdl.api import CheckpointPlan, TrainedModel, fit
 from sparkdl.backends import Slots
-from sparkdl.backends.spark import watchdog as spark_blocked
+from sparkdl.backends.spark.classic import blocked_jobs
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.comm import TransportOptions
 from sparkdl.data import DataSpec
@@ -228,12 +228,12 @@ class TestSlots:
         assert time.monotonic() - started < NOTICED_S  # Spark itself would take ten minutes
 
     def test_run_on_what_there_is(self, df: DataFrame, undisturbed: TrainedModel) -> None:
-        model = train(df, workers=3, strategy=AllReduce(few_slots="run"))
+        model = train(df, workers=3, strategy=AllReduce(on_insufficient_slots="run"))
         assert len(model.data.train_counts) == 2
         assert_same(model, undisturbed)
 
     def test_fall_back_to_the_tree(self, df: DataFrame) -> None:
-        model = train(df, workers=3, strategy=AllReduce(few_slots="tree_aggregate"), training={"epochs": 1})
+        model = train(df, workers=3, strategy=AllReduce(on_insufficient_slots="tree_aggregate"), training={"epochs": 1})
         assert len(model.data.train_counts) == 3
         assert "communication_s" not in model.history
 
@@ -242,16 +242,20 @@ class TestSlots:
         self, df: DataFrame, caplog: pytest.LogCaptureFixture
     ) -> None:
         nowhere = TransportOptions(cidr="203.0.113.0/24")  # kept for documentation: no host is there
-        model = train(df, strategy=AllReduce(few_slots="tree_aggregate", network=nowhere), training={"epochs": 1})
+        model = train(
+            df, strategy=AllReduce(on_insufficient_slots="tree_aggregate", network=nowhere), training={"epochs": 1}
+        )
         assert len(model.history) == 1
         assert "communication_s" not in model.history
         assert "Training by tree aggregation instead" in caplog.text
 
-    @pytest.mark.parametrize("few_slots", ["error", "run", "tree_aggregate"])
-    def test_executors_that_come_and_go(self, df: DataFrame, monkeypatch: pytest.MonkeyPatch, few_slots: Any) -> None:
+    @pytest.mark.parametrize("on_insufficient_slots", ["error", "run", "tree_aggregate"])
+    def test_executors_that_come_and_go(
+        self, df: DataFrame, monkeypatch: pytest.MonkeyPatch, on_insufficient_slots: Any
+    ) -> None:
         monkeypatch.setattr(SparkBackend, "slots", lambda self: Slots(2, dynamic=True))
-        strategy = AllReduce(few_slots=few_slots)
-        if few_slots == "tree_aggregate":
+        strategy = AllReduce(on_insufficient_slots=on_insufficient_slots)
+        if on_insufficient_slots == "tree_aggregate":
             assert "communication_s" not in train(df, strategy=strategy, training={"epochs": 1}).history
             return
         with pytest.raises(ConfigError, match=r"spark\.dynamicAllocation\.enabled is true"):
@@ -267,7 +271,7 @@ def test_a_callback_s_job_without_a_slot_ends_the_fit(df: DataFrame, monkeypatch
         def epoch_end(self, run: Run, logs: Any) -> None:
             df.count()
 
-    monkeypatch.setattr(spark_blocked, "WAIT_S", 2.0)
+    monkeypatch.setattr(blocked_jobs, "WAIT_S", 2.0)
     with pytest.raises(Exception, match="A callback that runs Spark jobs needs a slot of its own"):
         train(df, callbacks=[Counts()])
     assert len(train(df, workers=1, callbacks=[Counts()]).history) == EPOCHS
@@ -278,7 +282,7 @@ def test_two_fits_whose_callbacks_wait_for_each_other_s_slots_end(
     df: DataFrame, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each holds one of the two slots until its callback returns, which needs another."""
-    monkeypatch.setattr(spark_blocked, "WAIT_S", 2.0)
+    monkeypatch.setattr(blocked_jobs, "WAIT_S", 2.0)
     both = threading.Barrier(2, timeout=120)
 
     class Counts(Callback):
@@ -309,7 +313,7 @@ def test_a_fit_may_wait_for_the_slots_of_another(
     df: DataFrame, undisturbed: TrainedModel, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """CrossValidator starts fits in threads that share what Spark knows of them."""
-    monkeypatch.setattr(spark_blocked, "WAIT_S", 1.0)
+    monkeypatch.setattr(blocked_jobs, "WAIT_S", 1.0)
     holds, waits = threading.Event(), threading.Event()
 
     class Holds(Callback):

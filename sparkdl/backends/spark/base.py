@@ -1,4 +1,4 @@
-"""What the backends for both kinds of Spark session have in common."""
+"""Logic shared by the backends for classic Spark sessions and Spark Connect."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from sparkdl.backends.spark.hadoop_fs import files_for
 from sparkdl.backends.spark.watchdog import ThreadJobs, Watch
 from sparkdl.data import Handle, Placement
 from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS
-from sparkdl.data.spark.materialize import SparkShards, freeze_modules
+from sparkdl.data.spark.handles import freeze_modules
+from sparkdl.data.spark.materialize import SparkShards
 from sparkdl.data.spark.session import use_own_python
 from sparkdl.errors import TrainingError
 from sparkdl.storage.files import Files
@@ -30,55 +31,55 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 REBUILDS = 2  # times that lost shards are rewritten within one job
-RETRIES = 3  # of a job in which a worker was frozen
+RETRIES = 3  # retries of a job with a hung worker
 
 
 class AnySparkBackend(ABC):
-    """Jobs over the persisted handles of a fit: repeated where a shard was lost or a worker frozen."""
+    """Run Spark jobs over a fit's shards, retrying when a shard is lost or a worker hangs."""
 
     def __init__(self, spark: SparkSession) -> None:
         self._spark = spark
+        self._missed_shard = False  # once a task has run away from its shard, locality is no longer relied on
         use_own_python(spark)
 
     @abstractmethod
     def shared(self, value: T) -> SharedValue[T]:
-        """Makes a value available to the tasks, until it is destroyed."""
+        """Make a value available to tasks until the returned reference is destroyed."""
 
     @abstractmethod
     def thread_jobs(self) -> ThreadJobs:
-        """Returns what follows and cancels the jobs that this thread starts."""
+        """Return a tracker that can monitor and cancel the Spark jobs that this thread starts."""
 
     @abstractmethod
     def sum_of(self, shards: SparkShards, fn: Callable[[Handle], T], plus: Callable[[T, T], T], depth: int) -> T:
-        """Returns the sum as `Backend.tree_aggregate` does, by one job that may fail."""
+        """Run one tree aggregation job, without retries."""
 
     @abstractmethod
     def slots(self) -> Slots:
-        """Returns how many tasks can run at once."""
+        """Return the current task slots."""
 
     @abstractmethod
     def slots_meanwhile(self) -> int | None:
-        """As `Backend.slots_meanwhile`."""
+        """Return the total slot count while ranks are running, or None if it cannot be queried then."""
 
     @abstractmethod
     def run_tasks(self, fn: Callable[[int], T], count: int, description: str = "") -> list[T]:
-        """Returns fn(0), ..., fn(count - 1), each computed by a task of one job. Errors: SPARK_ERRORS."""
+        """Return fn(0), ..., fn(count - 1), each computed by one task. Spark's exceptions propagate."""
 
     @property
     @abstractmethod
     def is_running(self) -> bool:
-        """Whether the application runs: without it no job can."""
+        """Whether the Spark application is still running."""
 
     def files(self, path: str) -> Files:
-        """Plain files where the path is on the driver's disk, others elsewhere."""
+        """Return the file system with which the driver accesses `path`."""
         return files_for(path, self._spark)
 
     @contextmanager
     def share(self, value: T) -> Iterator[Remote[T]]:
-        """As `Backend.share`.
+        """Share `value` with the tasks while the context is open.
 
-        Where Spark has ended, as by Ctrl-C in a terminal, there is nothing left to destroy, and nothing to add to
-        whatever is being raised.
+        Cleanup errors are only logged: if Spark has exited, as after Ctrl-C, they would hide the real exception.
         """
         shared = self.shared(value)
         try:
@@ -87,7 +88,7 @@ class AnySparkBackend(ABC):
             try:
                 shared.destroy()
             except SPARK_ENDED as e:
-                log.info("a shared value has not been destroyed: %s", e)
+                log.info("could not destroy a broadcast: %s", e)
 
     def tree_aggregate(
         self,
@@ -97,28 +98,30 @@ class AnySparkBackend(ABC):
         depth: int,
         pace: Pace | None = None,
     ) -> T:
-        """As `Backend.tree_aggregate`."""
+        """Apply `fn` to every shard and reduce the results, with retries. See `Backend.tree_aggregate`."""
         assert isinstance(shards, SparkShards)
-        pace, rebuilds, frozen = pace or Pace(), 0, 0
+        pace, rebuilds, retries = pace or Pace(), 0, 0
         while True:
-            watch = Watch(self.thread_jobs(), pace, pace.timeout_s if frozen else pace.patience_s())
+            watch = Watch(self.thread_jobs(), pace, pace.timeout_s if retries else pace.patience_s())
             try:
                 with watch:
-                    return self.sum_of(shards, functools.partial(_settled, fn), plus, depth)
+                    return self.sum_of(shards, functools.partial(_call_and_freeze, fn), plus, depth)
             except SPARK_ERRORS as e:
-                if watch.frozen is not None and frozen < RETRIES:
-                    frozen += 1
-                    log.warning("%s; trying again (%d of %d)", _late(watch), frozen, RETRIES)
+                if watch.frozen is not None and retries < RETRIES:
+                    retries += 1
+                    log.warning("%s; trying again (%d of %d)", _describe_timeout(watch), retries, RETRIES)
                 elif watch.frozen is not None:
-                    raise TrainingError(f"{_late(watch)}. Raise the strategy's time-out if that is no fault.") from e
+                    raise TrainingError(
+                        f"{_describe_timeout(watch)}. If it is only slow, raise strategy.timeout_s."
+                    ) from e
                 elif is_missing_shard(e) and rebuilds < REBUILDS:
                     rebuilds += 1
                     self.heal(shards, missing=True)
                 else:
                     raise own_error(e) from e
 
-    def heal(self, shards: Shards, missing: bool) -> None:
-        """As `Backend.heal`."""
+    def heal(self, shards: Shards, missing: bool = True) -> None:
+        """Rebuild all shards if one is `missing`, otherwise only those of lost executors."""
         assert isinstance(shards, SparkShards)
         with readable_errors():
             if not missing:
@@ -129,22 +132,23 @@ class AnySparkBackend(ABC):
                         raise
                     missing = True
             if missing:
-                log.warning("a shard is not where it was written; rewriting all of them")
+                log.warning("a task did not find its data shard; rewriting all of them")
+                self._missed_shard = True
                 shards.rebuild()
 
-    def spread(self, shards: Shards, placement: Placement) -> SparkShards:
-        """As `Backend.spread`. The data are read again."""
+    def spread(self, shards: Shards, placement: Placement | int) -> SparkShards:
+        """Read the data again and shard it for a new placement or shard count."""
         assert isinstance(shards, SparkShards)
         with readable_errors():
-            return shards.over(placement)
+            return shards.over(Placement.of(placement) if isinstance(placement, int) else placement)
 
 
-def _late(watch: Watch) -> str:
-    return f"{watch.frozen} has not ended its part of a job within {watch.patience_s:.0f} s"
+def _describe_timeout(watch: Watch) -> str:
+    return f"{watch.frozen} did not finish its task within {watch.patience_s:.0f} s"
 
 
-def _settled(fn: Callable[[Handle], T], handle: Handle) -> T:
-    """Returns fn(handle), and exempts what the process has loaded for it from garbage collection."""
+def _call_and_freeze(fn: Callable[[Handle], T], handle: Handle) -> T:
+    """Return fn(handle), then exclude newly imported modules from garbage collection."""
     value = fn(handle)
     freeze_modules()
     return value

@@ -1,4 +1,4 @@
-"""Values that a driver shares with its executors: through broadcasts or, by Spark Connect, as it can."""
+"""Share values with executors, as broadcasts or through Spark Connect."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from sparkdl.backends.spark.serialization import content, from_bytes, from_file,
 from sparkdl.data.spark.session import is_connect, use_own_python
 
 if TYPE_CHECKING:
-    from pyspark import Broadcast  # which a client of Spark Connect alone lacks
+    from pyspark import Broadcast  # absent from the Connect-only client package
 
 __all__ = ["BroadcastValue", "SharedValue", "share", "share_once"]
 
@@ -25,25 +25,24 @@ MAX_KEPT = 8  # unpickled values that a worker keeps
 
 
 class SharedValue(Protocol[T_co]):
-    """A reference to a shared value, which pickles small."""
+    """A small, picklable reference to a value that executors can read."""
 
     @property
     def value(self) -> T_co:
-        """The value, on a worker."""
+        """The shared value, cached in the worker process."""
 
     def read_once(self) -> T_co:
-        """The value, on a worker, which does not keep it."""
+        """Return the value without caching it in the worker process."""
 
     def destroy(self) -> None:
-        """Remove the value, as far as Spark lets it be removed."""
+        """Release the value's storage, as far as Spark allows."""
 
 
 class BroadcastValue(Generic[T]):
-    """A reference to a broadcast value, which pickles small.
+    """A small, picklable reference to a Spark broadcast.
 
-    Arrays are broadcast as they are. Other values may hold classes defined in a notebook or in the main script, which
-    only cloudpickle can handle: they are broadcast as its bytes, and a worker process unpickles them once. The arrays
-    in them are memory that all processes of an executor have in common.
+    Arrays are broadcast directly. Other values go through cloudpickle, because they may hold classes from a notebook or
+    the main script. Each worker process unpickles them once, and maps their arrays from a file shared by the executor.
     """
 
     def __init__(self, broadcast: Broadcast[Any], key: int | None) -> None:
@@ -51,33 +50,33 @@ class BroadcastValue(Generic[T]):
 
     @property
     def value(self) -> T:
-        """The value, on a worker."""
+        """The broadcast value, cached in the worker process."""
         if self._key is None:
             return self._broadcast.value  # type: ignore[no-any-return]
-        if self._key not in _kept:
-            _kept[self._key] = _read(self._broadcast)
-            while len(_kept) > MAX_KEPT:
-                _kept.popitem(last=False)
-        return _kept[self._key]  # type: ignore[no-any-return]
+        if self._key not in _worker_cache:
+            _worker_cache[self._key] = _read(self._broadcast)
+            while len(_worker_cache) > MAX_KEPT:
+                _worker_cache.popitem(last=False)
+        return _worker_cache[self._key]  # type: ignore[no-any-return]
 
     def read_once(self) -> T:
-        """The value, on a worker, which does not keep it."""
+        """Return the value and drop the broadcast's cached copy."""
         value = self.value
         vars(self._broadcast).pop("_value", None)
         return value
 
     def destroy(self) -> None:
-        """Remove the value everywhere, its file on the driver with it."""
+        """Remove the broadcast from all executors and from the driver's disk."""
         self._broadcast.destroy()
 
 
-_kept: OrderedDict[int, Any] = OrderedDict()
-_sent: OrderedDict[tuple[str, str], SharedValue[Any]] = OrderedDict()  # on the driver, by session and content
-_sending = threading.Lock()
+_worker_cache: OrderedDict[int, Any] = OrderedDict()
+_driver_cache: OrderedDict[tuple[str, str], SharedValue[Any]] = OrderedDict()  # on the driver, by session and content
+_driver_cache_lock = threading.Lock()
 
 
 def share(spark: SparkSession, value: T) -> SharedValue[T]:
-    """Makes a value available to the tasks of a session."""
+    """Make a value available to the tasks of a session."""
     use_own_python(spark)
     if is_connect(spark):
         return share_by_connect(spark, value)
@@ -89,23 +88,23 @@ def share(spark: SparkSession, value: T) -> SharedValue[T]:
 
 
 def share_once(spark: SparkSession, value: T) -> SharedValue[T]:
-    """As `share`, for values that nobody destroys: of the same content, one is sent, however often it is asked for.
+    """Share a value that is never destroyed explicitly, reusing an earlier broadcast with the same content.
 
-    So a stream that scores each of its batches with a model does not fill the driver's disk with copies of it. Spark
-    removes a value from the executors once no query refers to it and `MAX_KEPT` others have been shared since.
+    This keeps a stream that scores every batch from filling the driver's disk with model copies. Spark removes a value
+    once no query refers to it and `MAX_KEPT` newer values have been shared.
     """
-    own: Any = spark  # a session of Spark Connect has a number in place of a context
-    key = own._session_id if is_connect(spark) else own.sparkContext.applicationId, content(value)
-    with _sending:
-        if key not in _sent:
-            _sent[key] = share(spark, value)
-            while len(_sent) > MAX_KEPT:
-                _sent.popitem(last=False)
-        _sent.move_to_end(key)
-        return _sent[key]
+    session: Any = spark  # a Connect session has an id but no SparkContext
+    key = session._session_id if is_connect(spark) else session.sparkContext.applicationId, content(value)
+    with _driver_cache_lock:
+        if key not in _driver_cache:
+            _driver_cache[key] = share(spark, value)
+            while len(_driver_cache) > MAX_KEPT:
+                _driver_cache.popitem(last=False)
+        _driver_cache.move_to_end(key)
+        return _driver_cache[key]
 
 
 def _read(broadcast: Broadcast[Any]) -> Any:
-    """The value of a broadcast: from the file that Spark keeps of it on each host, unless it encrypts its files."""
+    """Deserialize a broadcast by mapping Spark's local file, or from memory if Spark encrypts its files."""
     path = None if broadcast._sc is not None else getattr(broadcast, "_path", None)
     return from_bytes(broadcast.value) if path is None else from_file(path)

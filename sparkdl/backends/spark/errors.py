@@ -1,4 +1,4 @@
-"""Failures of Spark jobs as one clear exception of this package."""
+"""Translate failed Spark jobs into sparkdl exceptions without Java stack traces."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from sparkdl import errors
-from sparkdl.data.spark.errors import SPARK_ERRORS
-from sparkdl.data.spark.materialize import readable
+from sparkdl.backends.errors import DriverUnreachableError
+from sparkdl.data import ShardMissing
+from sparkdl.data.spark.errors import SPARK_ERRORS, readable
 from sparkdl.errors import SparkdlError, TrainingError
 
 __all__ = ["is_missing_shard", "own_error", "readable_errors"]
@@ -18,7 +19,7 @@ OWN = re.compile(r"^sparkdl\.errors\.(\w+): ", re.MULTILINE)
 
 @contextmanager
 def readable_errors() -> Iterator[None]:
-    """Turns a failure of a Spark job in the context into the worker's own error, or a TrainingError with the cause."""
+    """Re-raise a Spark job failure as the worker's sparkdl exception, or as a TrainingError with the cause."""
     try:
         yield
     except SPARK_ERRORS as e:
@@ -26,9 +27,11 @@ def readable_errors() -> Iterator[None]:
 
 
 def own_error(error: Exception) -> Exception:
-    """Returns the exception of this package that a Spark failure stands for. Other errors are returned unchanged."""
+    """Convert a Spark job failure to a sparkdl exception. Other exceptions are returned unchanged."""
     if not isinstance(error, SPARK_ERRORS):
         return error
+    if _was_raised(DriverUnreachableError, error):
+        return DriverUnreachableError(readable(error))
     kinds = OWN.findall(str(error))
     kind = getattr(errors, kinds[-1], None) if kinds else None
     if isinstance(kind, type) and issubclass(kind, SparkdlError):
@@ -37,5 +40,10 @@ def own_error(error: Exception) -> Exception:
 
 
 def is_missing_shard(error: Exception) -> bool:
-    """Whether a task did not find its shard, or the handle of it, where it ran."""
-    return any(sign in str(error) for sign in ("sparkdl.data.shards.shard.ShardMissing", "Checkpoint block"))
+    """Return whether a job failed because a task could not find its shard or the shard's handle."""
+    return _was_raised(ShardMissing, error) or "Checkpoint block" in str(error)
+
+
+def _was_raised(kind: type[Exception], error: Exception) -> bool:
+    """Return whether a task raised `kind`. Spark passes a Python exception on only as traceback text."""
+    return f"{kind.__module__}.{kind.__name__}" in str(error)

@@ -9,10 +9,11 @@ import random
 import socket
 import struct
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 from sparkdl.comm.transport.options import TransportOptions
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, SparkdlError
 
 __all__ = ["family", "interfaces", "listen", "local_address"]
 
@@ -20,6 +21,14 @@ Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 SIOCGIFCONF = 0x8912  # Linux: the IPv4 addresses of all interfaces, as entries of IFREQ_BYTES
 IFREQ_BYTES, MAX_INTERFACES = 40, 1024
 DISCARD_PORT = 9  # used to find a route; nothing is sent to it
+
+
+class AddressError(SparkdlError, OSError):
+    """A host cannot be resolved or routed to, or no port is free to listen on."""
+
+
+class _ResolveError(AddressError, socket.gaierror):
+    """A host name cannot be resolved."""
 
 
 def family(address: str) -> socket.AddressFamily:
@@ -64,7 +73,7 @@ def listen(options: TransportOptions) -> socket.socket:
         except OSError as error:
             sock.close()
             if port == ports[-1]:
-                raise OSError(f"cannot listen on {address}, ports {first} to {last}: {error}") from error
+                raise AddressError(f"cannot listen on {address}, ports {first} to {last}: {error}") from error
         else:
             sock.setblocking(False)
             return sock
@@ -90,10 +99,16 @@ def interfaces() -> Iterator[tuple[str, Address]]:
 
 def _toward(peer: str) -> str:
     """The local address from which the kernel would send to peer (a name or an address)."""
-    kind, _, _, _, target = socket.getaddrinfo(peer, DISCARD_PORT, type=socket.SOCK_DGRAM)[0]
-    with socket.socket(kind, socket.SOCK_DGRAM) as sock:
-        sock.connect(target)
-        return str(sock.getsockname()[0])
+    advice = "Check spark.driver.host, or set strategy.network.interface or cidr."
+    try:
+        targets = socket.getaddrinfo(peer.strip("[]"), DISCARD_PORT, type=socket.SOCK_DGRAM)
+    except socket.gaierror as error:
+        raise _ResolveError(f"Cannot resolve the host {peer!r}: {error}. {advice}") from error
+    for address_family, *_, target in targets:  # a name may have an IPv6 address on a host without an IPv6 route
+        with suppress(OSError), socket.socket(address_family, socket.SOCK_DGRAM) as sock:
+            sock.connect(target)
+            return str(sock.getsockname()[0])
+    raise AddressError(f"This host has no network route to {peer!r}. {advice}")
 
 
 def _listed(found: list[tuple[str, Address]]) -> str:

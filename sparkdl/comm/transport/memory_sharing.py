@@ -14,17 +14,19 @@ import platform
 import secrets
 import stat
 import struct
+import tempfile
 from collections.abc import Generator, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.comm.transport.base import Transport
 from sparkdl.comm.transport.shared_memory import CONTROL_BYTES, SharedMemoryChannel
 from sparkdl.comm.transport.wake_event import WakeEvent
 
-__all__ = ["accept_memory", "can_share", "common_memory", "host_id", "offer_memory"]
+__all__ = ["accept_memory", "can_share", "common_memory", "host_id", "offer_memory", "shared_zeros"]
 
 Sharing = Generator[tuple[bytes, int], bytes, SharedMemoryChannel | None]
 
@@ -32,7 +34,7 @@ _TOKEN_BYTES = 32
 _TOKEN_AT = CONTROL_BYTES - _TOKEN_BYTES  # the end of the control page, far from its counters
 _OFFER = struct.Struct(f"<qqqq{_TOKEN_BYTES}s")  # process, descriptors of memory and wake event, bytes, token
 _ANSWER = struct.Struct("<?qq")  # accepted, process, descriptor of the wake event
-_INVITATION = struct.Struct(f"<qq{_TOKEN_BYTES}s")  # process, memory descriptor, token
+_INVITATION = struct.Struct(f"<1024s{_TOKEN_BYTES}s")  # path of the file, token
 
 
 def can_share() -> bool:
@@ -62,7 +64,7 @@ def offer_memory(ring_bytes: int, wake_event: WakeEvent) -> Sharing:
     channel = None
     if accepted and memory is not None:
         with suppress(OSError):
-            channel = SharedMemoryChannel(memory, 0, _open(process, peer_event, os.O_WRONLY))
+            channel = SharedMemoryChannel(memory, 0, _open(_proc_path(process, peer_event), os.O_WRONLY))
     with _closed_on_error(channel):
         yield struct.pack("<?", channel is not None), 0
     return channel
@@ -82,42 +84,73 @@ def accept_memory(wake_event: WakeEvent) -> Sharing:
     return channel
 
 
-def common_memory(t: Transport, members: Sequence[int], size: int, tag: int) -> mmap.mmap | None:
-    """Maps `size` bytes that all members share. They call it together; None on all if one of them cannot open them."""
+def shared_zeros(t: Transport, nbytes: int, tag: int = 0) -> Array | None:
+    """Allocate zeroed bytes (nbytes,) that all ranks share, or return None on all ranks. This is a collective call.
+
+    A temporary file is used if the ranks cannot share an anonymous memory file. /dev/shm is never used.
+    """
+    ranks, size = range(t.size), CONTROL_BYTES + nbytes
+    memory = common_memory(t, ranks, size, tag) or common_memory(t, ranks, size, tag, on_disk=True)
+    return None if memory is None else np.frombuffer(memory, np.uint8, offset=CONTROL_BYTES)
+
+
+def common_memory(
+    t: Transport, members: Sequence[int], size: int, tag: int, *, on_disk: bool = False
+) -> mmap.mmap | None:
+    """Map `size` bytes into all `members`, which call this together. If any of them fails, all get None."""
     first, *others = members
-    verdict = np.ones(1, np.uint8)
+    success = np.ones(1, np.uint8)
     if t.rank == first:
         token = secrets.token_bytes(_TOKEN_BYTES)
-        descriptor, memory = _new_memory(size, token)
-        try:
-            invitation = np.frombuffer(_INVITATION.pack(os.getpid(), descriptor, token), np.uint8)
+        with ExitStack() as stack:
+            path, memory = _create_file(stack, size, token, on_disk)
+            invitation = np.frombuffer(_INVITATION.pack(os.fsencode(path), token), np.uint8)
             for send in [t.isend(peer, tag, invitation) for peer in others]:
                 send.wait()
             answers = np.empty(len(others), np.uint8)
             for i, peer in enumerate(others):
                 t.recv(peer, tag, answers[i : i + 1])
-            verdict[0] = memory is not None and answers.all()
-        finally:
-            if descriptor >= 0:
-                os.close(descriptor)
-        for send in [t.isend(peer, tag, verdict) for peer in others]:
+        success[0] = memory is not None and answers.all()
+        for send in [t.isend(peer, tag, success) for peer in others]:
             send.wait()
     else:
         invitation = np.empty(_INVITATION.size, np.uint8)
         t.recv(first, tag, invitation)
-        process, descriptor, token = _INVITATION.unpack(invitation.tobytes())
-        memory = _map(process, descriptor, token, size)
-        verdict[0] = memory is not None
-        t.isend(first, tag, verdict).wait()
-        t.recv(first, tag, verdict)
-    return memory if verdict[0] else None
+        name, token = _INVITATION.unpack(invitation.tobytes())
+        memory = _map(os.fsdecode(name.rstrip(b"\0")), token, size)
+        success[0] = memory is not None
+        t.isend(first, tag, success).wait()
+        t.recv(first, tag, success)
+    return memory if success[0] else None
+
+
+def _create_file(stack: ExitStack, size: int, token: bytes, on_disk: bool) -> tuple[str, mmap.mmap | None]:
+    """Return the path and mapping (None on failure) of a new file that others can open until `stack` closes."""
+    if not on_disk:
+        descriptor, memory = _new_memory(size, token)
+        if memory is not None:
+            stack.callback(os.close, descriptor)
+        return _proc_path(os.getpid(), descriptor), memory
+    with suppress(OSError):
+        file = stack.enter_context(tempfile.NamedTemporaryFile(prefix="sparkdl-"))  # noqa: SIM115
+        file.truncate(size)
+        if hasattr(os, "posix_fallocate"):  # on a full disk, writing to a sparse mapping would raise SIGBUS
+            os.posix_fallocate(file.fileno(), 0, size)
+        memory = mmap.mmap(file.fileno(), size)
+        memory[_TOKEN_AT:CONTROL_BYTES] = token
+        return file.name, memory
+    return "", None
+
+
+def _proc_path(process: int, descriptor: int) -> str:
+    return f"/proc/{process}/fd/{descriptor}"
 
 
 def _new_memory(size: int, token: bytes) -> tuple[int, mmap.mmap | None]:
     """A memory file and its mapping; (-1, None), which the other side cannot open, where the kernel refuses."""
     try:
         descriptor = os.memfd_create("sparkdl")
-    except OSError:
+    except (OSError, AttributeError):  # AttributeError: not Linux
         return -1, None
     try:
         os.ftruncate(descriptor, size)
@@ -130,14 +163,16 @@ def _new_memory(size: int, token: bytes) -> tuple[int, mmap.mmap | None]:
 
 
 def _open_memory(process: int, descriptor: int, size: int, token: bytes, peer_event: int) -> SharedMemoryChannel | None:
-    memory = _map(process, descriptor, token, size)
-    return None if memory is None else SharedMemoryChannel(memory, 1, _open(process, peer_event, os.O_WRONLY))
+    memory = _map(_proc_path(process, descriptor), token, size)
+    return (
+        None if memory is None else SharedMemoryChannel(memory, 1, _open(_proc_path(process, peer_event), os.O_WRONLY))
+    )
 
 
-def _map(process: int, descriptor: int, token: bytes, size: int) -> mmap.mmap | None:
+def _map(path: str, token: bytes, size: int) -> mmap.mmap | None:
     """Another process's memory file, if it can be opened and has the token in it."""
     with suppress(OSError, ValueError):  # ValueError where the file is shorter
-        opened = _open(process, descriptor, os.O_RDWR)
+        opened = _open(path, os.O_RDWR)
         try:
             memory = mmap.mmap(opened, size)
         finally:
@@ -147,9 +182,8 @@ def _map(process: int, descriptor: int, token: bytes, size: int) -> mmap.mmap | 
     return None
 
 
-def _open(process: int, descriptor: int, flags: int) -> int:
+def _open(path: str, flags: int) -> int:
     """Another process's memory file (to read and write) or pipe (to write); OSError where there is no such thing."""
-    path = f"/proc/{process}/fd/{descriptor}"
     is_kind = stat.S_ISFIFO if flags == os.O_WRONLY else stat.S_ISREG
     if not is_kind(os.stat(path).st_mode):
         raise FileNotFoundError(f"{path} is something else")

@@ -36,6 +36,7 @@ class TransportOptions:
     timeout_s: float = 30.0
     connect_timeout_s: float = 60.0
     operation_timeout_s: float = 600.0
+    start_timeout_s: float = 180.0
     port_range: tuple[int, int] | None = None
     interface: str | None = None
     cidr: str | None = None
@@ -48,7 +49,7 @@ class TransportOptions:
     tls_key: Annotated[str, PATH] | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
-        for name in ("timeout_s", "connect_timeout_s", "operation_timeout_s"):
+        for name in ("timeout_s", "connect_timeout_s", "operation_timeout_s", "start_timeout_s"):
             if not getattr(self, name) > 0:
                 raise ConfigError(f"{name} must be a positive number of seconds; got {getattr(self, name)!r}")
         if self.port_range is not None:

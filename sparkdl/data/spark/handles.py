@@ -1,6 +1,6 @@
-"""The handles of a fit's shards as Spark keeps them: persisted, one a partition.
+"""Persist the shard handles of a fit in Spark, one per partition.
 
-Their cached blocks place each task of a later job where its shard is.
+The cached blocks give later tasks a locality preference for the executor that holds their shard.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql.types import StringType, StructField, StructType
 
 from sparkdl.data.shards.shard import Handle, Piece
-from sparkdl.data.spark.session import is_connect
+from sparkdl.data.spark.session import count_slots, is_connect, require_executors
 
 if TYPE_CHECKING:
     from pyspark import RDD
@@ -36,40 +36,44 @@ __all__ = [
 
 HANDLES = StructType([StructField("handle", StringType())])
 NOWHERE = Handle(0, Piece("", 0, 0, 0), Piece("", 0, 0, 0), "")
-SWEPT = 1 << 14  # rows: more than a cluster has cores
-_settled = 0  # modules that were loaded when `freeze_modules` was last called, in a worker process
+SWEPT = 1 << 14  # more rows than any cluster has cores
+_frozen_modules = 0  # number of loaded modules at the last call of `freeze_modules`
 
 
 class KeptHandles(Protocol):
-    """What a fit needs of its persisted handles, whatever the kind of session."""
+    """The persisted shard handles of a fit, in a classic or Spark Connect session."""
 
     def collect(self) -> tuple[Handle, ...]:
-        """Returns all handles in order; the first call writes the shards."""
+        """Return all handles in shard order. The first call writes the shards."""
 
     def foreach(self, fn: Callable[[Handle], None]) -> None:
-        """Calls fn for each handle, where its shard is."""
+        """Call `fn` with each handle on the executor that holds its shard."""
 
     def renew(self) -> None:
-        """Forgets the handles, so that the next job writes the shards anew."""
+        """Invalidate the handles, so that the next job rewrites the shards."""
 
     def forget(self) -> None:
-        """Gives up their blocks."""
+        """Unpersist the handles."""
 
 
 class HandleRdd:
-    """The handles of a classic session: an RDD, over which a small job takes 60 % of the time of one over a DataFrame.
+    """Shard handles in an RDD, whose lineage rebuilds lost shards.
 
-    Where a block is lost, its lineage writes the shard anew.
+    A small job over an RDD takes about 60% of the time of one over a DataFrame.
     """
 
     def __init__(self, written: DataFrame) -> None:
-        self.rdd: RDD[Handle] = written.rdd.map(_handle).persist(StorageLevel.MEMORY_AND_DISK)
+        with require_executors(written.sparkSession.sparkContext):  # adaptive execution runs the shuffle here
+            self.rdd: RDD[Handle] = written.rdd.map(_read_handle_row).persist(StorageLevel.MEMORY_AND_DISK)
 
     def collect(self) -> tuple[Handle, ...]:
-        return tuple(sorted(self.rdd.collect()))
+        with require_executors(self.rdd.context):
+            return tuple(sorted(self.rdd.collect()))
 
     def foreach(self, fn: Callable[[Handle], None]) -> None:
-        self.rdd.foreach(fn)
+        if count_slots(self.rdd.context):  # without executors there are no shards to visit
+            with require_executors(self.rdd.context):
+                self.rdd.foreach(fn)
 
     def renew(self) -> None:
         self.rdd.unpersist(blocking=True)
@@ -80,66 +84,65 @@ class HandleRdd:
 
 
 class HandleFrame:
-    """The handles of a session of Spark Connect, which has no RDDs: a DataFrame with a local checkpoint.
+    """Shard handles in a locally checkpointed DataFrame, for Spark Connect.
 
-    (A persisted one would do by chance alone. Its functions are pickled again for every job, and where the bytes differ
-    Spark does not know the DataFrame again, and writes the shards anew.) It has no lineage: after the loss of an
-    executor the handles must be renewed.
+    `persist` is unreliable here: UDFs are pickled again for every job, and different bytes miss the cache. A checkpoint
+    has no lineage, so the handles must be renewed after an executor is lost.
     """
 
     def __init__(self, written: DataFrame) -> None:
-        self._written = written
+        self.written = written
         self._checkpoint: DataFrame | None = None
 
     @property
     def frame(self) -> DataFrame:
-        """One row of HANDLES a partition; the first call writes the shards."""
+        """The checkpointed DataFrame, with one handle per partition. The first access writes the shards."""
         if self._checkpoint is None:
-            self._checkpoint = self._written.localCheckpoint()
+            self._checkpoint = self.written.localCheckpoint()
         return self._checkpoint
 
     def collect(self) -> tuple[Handle, ...]:
         return tuple(sorted(handles_in(self.frame.toArrow().to_batches())))
 
     def foreach(self, fn: Callable[[Handle], None]) -> None:
-        """As `KeptHandles.foreach`; where writing has failed, on all executors that a job of many tasks comes by."""
-        frame = self._written.sparkSession.range(SWEPT) if self._checkpoint is None else self._checkpoint
+        """Call `fn` next to each shard. If writing failed, call it with a dummy handle in one task per core."""
+        frame = self.written.sparkSession.range(SWEPT) if self._checkpoint is None else self._checkpoint
         frame.mapInArrow(partial(_visit, fn, self._checkpoint is not None), HANDLES).toArrow()
 
     def renew(self) -> None:
         self._checkpoint = None
 
     def forget(self) -> None:
-        """Left to Spark, which gives up the blocks once nothing refers to the DataFrame."""
+        """Do nothing: Spark frees the checkpoint once the DataFrame is no longer referenced."""
 
 
 def persisted(written: DataFrame) -> HandleRdd | HandleFrame:
-    """Persists a DataFrame of HANDLES, in the form in which jobs of its session cost least."""
+    """Persist a DataFrame of shard handles in the cheapest form that its session supports."""
     return HandleFrame(written) if is_connect(written.sparkSession) else HandleRdd(written)
 
 
 def handle_row(handle: Handle) -> pa.RecordBatch:
-    """One row of HANDLES."""
+    """Encode a handle as one row of the `HANDLES` schema."""
     return pa.RecordBatch.from_arrays([pa.array([json.dumps(handle)])], ["handle"])
 
 
 def handles_in(batches: Any) -> Iterator[Handle]:
-    """Yields the handles in record batches of HANDLES."""
+    """Decode the handles in record batches of the `HANDLES` schema."""
     for batch in batches:
-        yield from map(_parsed, batch.column(0).to_pylist())
+        yield from map(_parse_handle, batch.column(0).to_pylist())
 
 
 def freeze_modules() -> None:
-    """Exempt what a worker process has loaded from garbage collection, again whenever there are more modules.
+    """Exclude the modules loaded in a worker process from garbage collection.
 
-    Spark's daemon collects garbage after every task, which takes 30 ms where pandas and pyarrow are loaded, and as long
-    again where numba is, which comes with the first minibatch: more than all else that a small task costs.
+    Spark's daemon collects garbage after every task. That takes 30 ms with pandas and PyArrow loaded and twice as long
+    with numba, which would dominate a small task.
     """
-    global _settled
-    if len(sys.modules) > _settled:
+    global _frozen_modules
+    if len(sys.modules) > _frozen_modules:
         gc.collect()
         gc.freeze()
-        _settled = len(sys.modules)
+        _frozen_modules = len(sys.modules)
 
 
 def _visit(fn: Callable[[Handle], None], written: bool, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -148,11 +151,11 @@ def _visit(fn: Callable[[Handle], None], written: bool, batches: Iterator[pa.Rec
     return iter(())
 
 
-def _handle(row: tuple[str]) -> Handle:
+def _read_handle_row(row: tuple[str]) -> Handle:
     freeze_modules()
-    return _parsed(row[0])
+    return _parse_handle(row[0])
 
 
-def _parsed(text: str) -> Handle:
+def _parse_handle(text: str) -> Handle:
     part, train, valid, stats = json.loads(text)
     return Handle(part, Piece(*train), Piece(*valid), stats)

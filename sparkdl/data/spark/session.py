@@ -1,38 +1,102 @@
-"""What must be known of a Spark session before anything runs on it: its kind, and the Python of its workers."""
+"""Inspect and prepare a Spark session: its kind, its task slots and its workers' Python interpreter."""
 
 from __future__ import annotations
 
 import os
 import sys
-from typing import Any
+import threading
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any
 
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
-__all__ = ["is_connect", "parallelism", "use_own_python", "worker_python"]
+from sparkdl.errors import TrainingError
 
-LATER = "spark.sql.execution.pyspark.python"  # may be set at any time, and reaches DataFrames' functions only
+if TYPE_CHECKING:
+    from pyspark import SparkContext
+
+__all__ = [
+    "add_tag",
+    "count_slots",
+    "is_connect",
+    "parallelism",
+    "require_executors",
+    "use_own_python",
+    "worker_python",
+]
+
+LATER = "spark.sql.execution.pyspark.python"  # can be set at run time, but applies only to DataFrame UDFs
 EARLY = "spark.pyspark.python"
-MANY = 1 << 14  # rows: more than a cluster has cores
+MANY = 1 << 14  # more rows than any cluster has cores
+NO_EXECUTORS_S = 3600  # generous, because a batch queue may be full for a long time
 
 
 def is_connect(spark: SparkSession) -> bool:
-    """Whether the session is one of Spark Connect, which has no JVM in this process, no SparkContext and no RDDs."""
+    """Return whether this is a Spark Connect session, which has no local JVM, SparkContext or RDDs."""
     return type(spark).__module__.startswith("pyspark.sql.connect")  # importing that package needs grpcio
 
 
 def parallelism(spark: SparkSession) -> int:
-    """How many tasks Spark has run at a time by default: one for each core."""
-    if is_connect(spark):  # a range has as many partitions where nobody says how many
+    """Return Spark's default parallelism, normally one task per core."""
+    if is_connect(spark):  # a range defaults to that many partitions
         return spark.range(MANY).select(F.spark_partition_id()).distinct().count()
     return int(spark.sparkContext.defaultParallelism)
 
 
-def use_own_python(spark: SparkSession) -> None:
-    """Has the Python workers of a Spark on this machine run this interpreter, unless the user has named another.
+def count_slots(context: SparkContext) -> int:
+    """Return the number of task slots of the current executors, under the default resource profile."""
+    scala: Any = context._jsc.sc()  # Spark has no public API for this number
+    return int(scala.maxNumConcurrentTasks(scala.resourceProfileManager().defaultResourceProfile()))
 
-    Spark takes whatever `python3` the shell finds. Where the environment that a script runs in was not activated, that
-    one lacks its packages.
+
+def add_tag(context: SparkContext, tag: str) -> None:
+    """Tag the jobs that this thread starts from now on.
+
+    CrossValidator's threads share one set of local properties, so copy them first to avoid tagging other fits.
+    """
+    scala: Any = context._jsc.sc()
+    scala.setLocalProperties(scala.getLocalProperties().clone())
+    context.addJobTag(tag)
+
+
+@contextmanager
+def require_executors(context: SparkContext) -> Iterator[None]:
+    """Cancel this thread's jobs and raise TrainingError if the application has no executor for `NO_EXECUTORS_S`."""
+    tag, finished, starved = f"sparkdl-{uuid.uuid4().hex}", threading.Event(), threading.Event()
+
+    def watch() -> None:
+        waited_s = 0
+        with suppress(Exception):  # the JVM has exited, which the job itself reports
+            while not finished.wait(1):
+                waited_s = 0 if count_slots(context) else waited_s + 1
+                if waited_s >= NO_EXECUTORS_S:
+                    starved.set()
+                    context.cancelJobsWithTag(tag)
+
+    add_tag(context, tag)
+    threading.Thread(target=watch, name="sparkdl-executors", daemon=True).start()
+    try:
+        yield
+    except Exception as error:
+        if not starved.is_set():
+            raise
+        raise TrainingError(
+            f"The cluster granted no executor for {NO_EXECUTORS_S} s. Check the capacity of the queue, and that "
+            "spark.executor.memory and spark.executor.cores fit on a node."
+        ) from error
+    finally:
+        finished.set()
+        with suppress(Exception):
+            context.removeJobTag(tag)
+
+
+def use_own_python(spark: SparkSession) -> None:
+    """Make the workers of a local Spark use this interpreter, unless the user has configured another.
+
+    Spark defaults to `python3` on the PATH, which lacks the packages of a virtual environment that is not activated.
     """
     if "PYSPARK_PYTHON" in os.environ or not sys.executable:
         return
@@ -46,6 +110,6 @@ def use_own_python(spark: SparkSession) -> None:
 
 
 def worker_python(spark: SparkSession) -> str:
-    """The interpreter that the session's Python workers run, as Spark is told of it; "" where that is unknown."""
+    """Return the interpreter configured for the session's Python workers, or "" if it is unknown."""
     named = spark.conf.get(LATER, "") or (spark.conf.get(EARLY, "") if is_connect(spark) else "")
     return str(named or ("" if is_connect(spark) else spark.sparkContext.pythonExec))

@@ -1,4 +1,4 @@
-"""The driver's side of its connections with the workers: receives their reports, and answers."""
+"""The driver's server for the connections of the ranks."""
 
 from __future__ import annotations
 
@@ -28,25 +28,27 @@ __all__ = ["GONE", "Coordinator", "Report"]
 
 log = logging.getLogger(__name__)
 
-GONE = "gone"  # the kind of a report that a connection has ended
+GONE = "gone"  # message kind that the coordinator generates when a connection ends
 IDLE_S = 60.0
 
 
 class Report(NamedTuple):
-    """A message of a rank."""
+    """A message together with the rank that sent it."""
 
     rank: int
     message: Message
 
 
 class Coordinator:
-    """Accepts the connections of `size` ranks; `next` returns their reports in the order of arrival.
+    """Accept one authenticated connection per rank, queue the ranks' reports and relay their allgathers.
 
-    identity is the driver's: the last rank of size + 1. Connections without the secret of this attempt are refused with
-    a line in the log. The ranks' texts to one another (`Link.allgather`) go through here. A thread for each rank reads
-    what it sends, so that none waits for another; one more sends all of them heartbeats, whatever the driver's main
-    thread does. max_bytes is the limit of one report's arrays; state has arrays whose shapes those of
-    the same names in a reported state must have.
+    One thread per rank reads messages, and another sends heartbeats even while the driver's main thread is busy.
+
+    Args:
+        identity: The driver's identity, which is the last of size + 1 ranks.
+        options: Network options.
+        max_bytes: Maximum size of the arrays in one report.
+        state: Arrays whose names, shapes and dtypes every reported state must match.
     """
 
     def __init__(
@@ -64,18 +66,18 @@ class Coordinator:
         self._listener = listen(options)
         self.port: int = self._listener.getsockname()[1]
         self._threads: list[threading.Thread] = []
-        self._start(self._accept, "accept")
-        self._start(self._beat, "beat")
+        self._start_thread(self._accept, "accept")
+        self._start_thread(self._send_heartbeats, "beat")
 
     def next(self, timeout_s: float) -> Report | None:
-        """The next report, or None where there is none within the time. A rank that leaves or falls silent is GONE."""
+        """Return the next report, or None after `timeout_s`. A closed or silent connection is reported as GONE."""
         try:
             return self._reports.get(timeout=timeout_s)
         except queue.Empty:
             return None
 
     def send(self, rank: int, kind: str, data: Mapping[str, Any] | None = None) -> bool:
-        """Answer a rank; False where it is not connected, or not any more."""
+        """Send a message to a rank. Return False if the rank is not connected."""
         if rank not in self._wires:
             return False
         wire, lock = self._wires[rank]
@@ -87,17 +89,14 @@ class Coordinator:
         return True
 
     def abort(self, culprit: int | None, reason: str) -> None:
-        """Tell all ranks that one of them, or the driver (None), has failed: they need not wait for an answer.
-
-        Ranks that connect later are told too.
-        """
+        """Tell all ranks, including any that connect later, that `culprit` (None: the driver) has failed."""
         with self._lock:
             self._aborted, present = (culprit, reason), list(self._wires)
         for rank in present:
             self._send_abort(rank, culprit, reason)
 
     def close(self) -> None:
-        """End all connections and threads. May be called more than once."""
+        """Close all connections and stop all threads. Idempotent."""
         self._closed.set()
         with self._lock:
             with suppress(OSError):  # it is closed already
@@ -114,13 +113,13 @@ class Coordinator:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
         self.close()
 
-    def _start(self, target: Callable[..., None], name: str, *args: Any) -> None:
+    def _start_thread(self, target: Callable[..., None], name: str, *args: Any) -> None:
         thread = threading.Thread(target=target, args=args, name=f"sparkdl-coordinator-{name}", daemon=True)
         self._threads.append(thread)
         thread.start()
 
     def _accept(self) -> None:
-        """Authenticate connections, and start a thread for each rank; once all are connected, no others can."""
+        """Authenticate incoming connections until every rank is connected, then stop listening."""
         handshakes: Handshakes[ConnectionId] = Handshakes(
             "the coordinator",
             self._listener,
@@ -132,7 +131,7 @@ class Coordinator:
             while len(self._wires) < self.size and not self._closed.is_set():
                 for handshake in handshakes.advance(time.monotonic() + IDLE_S):
                     try:
-                        self._add(handshake)
+                        self._register(handshake)
                     except (OSError, Refused) as e:
                         handshakes.refuse(handshake, e)
         finally:
@@ -144,8 +143,8 @@ class Coordinator:
         if connection.peer in self._wires or connection.stream:
             raise Refused(f"rank {connection.peer} is connected already")
 
-    def _add(self, handshake: Handshake[ConnectionId]) -> None:
-        """From here on the rank can be answered; the first message tells it so, and nothing is sent before that."""
+    def _register(self, handshake: Handshake[ConnectionId]) -> None:
+        """Register an authenticated rank, start its reader thread and send it a first heartbeat."""
         rank = handshake.result.peer
         self._admit(handshake.result)
         wire, sending = Wire(handshake.stream, f"rank {rank}", self._schemas, self._max_bytes), threading.Lock()
@@ -154,12 +153,12 @@ class Coordinator:
                 if self._closed.is_set():
                     raise Refused("the coordinator is closed")
                 self._wires[rank], aborted = (wire, sending), self._aborted
-                self._start(self._serve, f"rank-{rank}", rank, wire, aborted)
+                self._start_thread(self._serve, f"rank-{rank}", rank, wire, aborted)
             with suppress(OSError):  # the thread that reads reports it
                 wire.send(Message(ALIVE), HANDSHAKE_S)
 
     def _serve(self, rank: int, wire: Wire, aborted: tuple[int | None, str] | None) -> None:
-        """Queue what the rank reports until its connection ends, and then that."""
+        """Queue a rank's reports until its connection ends, then queue GONE."""
         if aborted is not None:
             self._send_abort(rank, *aborted)
         try:
@@ -170,7 +169,7 @@ class Coordinator:
                 elif message.kind != ALIVE:
                     self._reports.put(Report(rank, message))
         except OSError as e:
-            silent = f"no sign of life for {self._options.timeout_s:g} s"
+            silent = f"no heartbeat for {self._options.timeout_s:g} s"
             reason = silent if isinstance(e, TimeoutError) else str(e)
             self._reports.put(Report(rank, Message(GONE, {"reason": reason})))
         finally:
@@ -181,7 +180,7 @@ class Coordinator:
             self.send(rank, ABORT, {"culprit": culprit, "reason": reason})
 
     def _gather(self, rank: int, text: str) -> None:
-        """Once all ranks have sent their texts, send all of them to all ranks."""
+        """Record a rank's allgather contribution, and send the result to all ranks once it is complete."""
         with self._lock:
             self._texts[rank] = text
             if len(self._texts) < self.size:
@@ -190,7 +189,7 @@ class Coordinator:
         for peer in range(self.size):
             self.send(peer, GATHER, {"texts": texts})
 
-    def _beat(self) -> None:
+    def _send_heartbeats(self) -> None:
         while not self._closed.wait(self._options.timeout_s / DRIVER_HEARTBEATS):
             for rank in list(self._wires):
                 wire, lock = self._wires[rank]

@@ -1,12 +1,14 @@
-"""The driver's side of one launch of workers: it passes their reports to callbacks and checkpoints."""
+"""The driver's event loop for one launch of the workers."""
 
 from __future__ import annotations
 
 import logging
 import time
 from collections.abc import Callable
+from dataclasses import replace
 
-from sparkdl.backends.base import Peers
+from sparkdl.backends.base import Peers, ScheduledPeers
+from sparkdl.backends.errors import InsufficientSlotsError
 from sparkdl.comm import TransportOptions
 from sparkdl.distributed.driver.coordinator import GONE, Coordinator
 from sparkdl.distributed.driver.supervisor import GRACE_S, Abort, Action, Cancel, Finish, SendMessage, Supervisor
@@ -22,15 +24,16 @@ __all__ = ["Launch"]
 log = logging.getLogger(__name__)
 
 TICK_S = 0.05
-LOOK_S = 2.0  # between two questions whether the ranks have been started
-LONGEST_S = 1.0  # that one turn of the loop counts at most
+LOOK_S = 2.0  # interval for asking the backend whether the ranks have started
+NOTICE_S = 20.0  # waiting this long for task slots is logged
+LONGEST_S = 1.0  # cap on the time that one iteration of the event loop adds to the clock
 
 
 class Launch:
-    """One launch of workers: feeds what they report to a `Supervisor` and to the training loop, and acts for both.
+    """Pass the workers' reports to the training loop and to a `Supervisor`, and carry out its actions.
 
-    parts: how the run's state is spread over the ranks, where none holds all of it. pause: asked after each epoch, says
-    whether the ranks shall end although the fit goes on.
+    `parts` describes a partitioned training state. `pause` is called after each epoch; if it returns True, the ranks
+    exit so that the fit can continue with another worker count.
     """
 
     def __init__(
@@ -44,19 +47,23 @@ class Launch:
     ) -> None:
         self._loop, self._coordinator, self._peers = loop, coordinator, peers
         self._parts = None if parts is None else PartCollector(parts, loop.run)
-        self._supervisor = Supervisor(coordinator.size, options.timeout_s, options.connect_timeout_s)
-        self._whole = loop.run.counters()  # of the last whole state that rank 0 has sent
+        self._supervisor = Supervisor(
+            coordinator.size, options.timeout_s, options.connect_timeout_s, start_timeout_s=options.start_timeout_s
+        )
+        self._scheduled = peers if isinstance(peers, ScheduledPeers) else None
+        self._cancelled = self._had_competitor = self._wait_logged = False
+        self._saved_counters = loop.run.counters()  # from the last full state that rank 0 sent
         self._pause = pause
-        self._paused: str | None = None  # why the ranks shall end
+        self._pause_reason: str | None = None  # reason for ending this launch but not the fit
         self._workers = loop.run.workers = WorkerTable(coordinator.size)
         self._job_over = False
-        self._seconds, self._read = 0.0, time.monotonic()
-        self._look_again = LOOK_S
+        self._seconds, self._last_tick = 0.0, time.monotonic()
+        self._next_poll_s = 0.0
 
     def follow(self) -> Failure | None:
-        """Waits until the launch has ended, and returns why it failed, or None. Errors of callbacks are raised.
+        """Wait for the launch to end and return its failure, or None. Exceptions from callbacks propagate.
 
-        After a failure the loop's run is at the last state that rank 0 has sent.
+        After a failure, the training state is the last one that rank 0 sent.
         """
         try:
             finish = self._listen()
@@ -64,11 +71,13 @@ class Launch:
             self._abandon()
             raise
         if finish.failure is not None:
-            self._loop.run.count_from(self._whole)
+            self._loop.run.count_from(self._saved_counters)
+            if isinstance(finish.failure.error, InsufficientSlotsError) and self._had_competitor:
+                return replace(finish.failure, transient=True)
         return finish.failure
 
     def _listen(self) -> Finish:
-        """Receives reports and carries out the supervisor's actions, until one is to finish."""
+        """Receive reports and carry out the supervisor's actions until it returns `Finish`."""
         run = self._loop.run
         while True:
             report = self._coordinator.next(TICK_S)
@@ -76,15 +85,14 @@ class Launch:
                 report = self._parts.take(report)
             if report is not None:
                 self._supervisor.report(*report)
-                self._pass_on(*report)
-            elif self._supervisor.waiting and self._seconds >= self._look_again:
-                self._look_again = self._seconds + LOOK_S
-                if self._peers.running():
-                    self._supervisor.started()
+                self._dispatch(*report)
+            elif self._seconds >= self._next_poll_s:
+                self._next_poll_s = self._seconds + LOOK_S
+                self._poll_backend()
             elif not self._job_over and self._peers.done():
                 self._job_over = True
-                self._supervisor.job_ended(self._outcome())
-            stop_reason = self._paused if run.stop_reason is None else run.stop_reason
+                self._supervisor.job_ended(self._get_job_error())
+            stop_reason = self._pause_reason if run.stop_reason is None else run.stop_reason
             for action in self._supervisor.tick(self._clock(), stop_reason):
                 if isinstance(action, Finish):
                     return action
@@ -92,25 +100,46 @@ class Launch:
             if report is not None and report.message.kind in (MessageKind.STATE, MessageKind.EPOCH):
                 self._loop.save()  # rank 0 has its answer and trains on
 
+    def _poll_backend(self) -> None:
+        """Pass the progress of the start to the supervisor."""
+        if self._job_over:
+            return
+        if self._cancelled:
+            self._peers.cancel()  # again, in case the job had not been submitted yet
+        elif self._supervisor.all_connected:
+            return
+        elif self._scheduled is not None and (progress := self._scheduled.start_progress()) is not None:
+            self._supervisor.record_progress(progress)
+            self._had_competitor = self._had_competitor or self._scheduled.has_competitor()
+            if self._seconds > NOTICE_S and progress.started < self._coordinator.size and not self._wait_logged:
+                self._wait_logged = True
+                log.warning(
+                    "waiting for task slots: %d of %d workers have started", progress.started, self._coordinator.size
+                )
+        elif self._supervisor.waiting and self._peers.running():
+            self._supervisor.started()
+
     def _clock(self) -> float:
-        """Returns the seconds in which reports could be received: not those in a callback or while suspended."""
-        before, self._read = self._read, time.monotonic()
-        self._seconds += min(self._read - before, LONGEST_S)
+        """Return the seconds spent listening, excluding time in callbacks or while the process was suspended."""
+        before, self._last_tick = self._last_tick, time.monotonic()
+        self._seconds += min(self._last_tick - before, LONGEST_S)
         return self._seconds
 
-    def _outcome(self) -> Exception | None:
-        """Returns what the job, which has ended, raised."""
+    def _get_job_error(self) -> Exception | None:
+        """Return the exception of the finished job, or None if it succeeded."""
         try:
             self._peers.wait()
         except Exception as e:
             return e
         return None
 
-    def _pass_on(self, rank: int, message: Message) -> None:
-        """Updates the run and calls the callbacks, as if the steps of rank 0 had been made here."""
+    def _dispatch(self, rank: int, message: Message) -> None:
+        """Apply a report to the training state and call the callbacks, as if the driver had run the steps."""
         kind, data, loop = message.kind, message.data, self._loop
         if kind == MessageKind.HELLO:
             self._workers.places[rank] = f"{data['host']}, process {data['pid']}"
+            if self._scheduled is not None and self._supervisor.all_connected:
+                self._scheduled.mark_connected()
         elif kind == MessageKind.USAGE:
             self._workers.note(rank, Usage(**{name: data[name] for name in Usage._fields}))
             if data["profile"] is not None:
@@ -121,10 +150,10 @@ class Launch:
                 loop.step_end(step["logs"])
         elif kind in (MessageKind.STATE, MessageKind.EPOCH):
             loop.run.restore(RunState(message.arrays, data))
-            self._whole = loop.run.counters()
+            self._saved_counters = loop.run.counters()
             if kind == MessageKind.EPOCH:
                 loop.epoch_end(data["record"])
-                self._paused = "the fit goes on with other workers" if self._pause() else None
+                self._pause_reason = "the fit goes on with other workers" if self._pause() else None
         elif kind == MessageKind.END and data["profile"] is not None and loop.profile is not None:
             loop.profile.merge(Profile.from_dict(data["profile"]))
 
@@ -134,11 +163,12 @@ class Launch:
         elif isinstance(action, Abort):
             self._coordinator.abort(action.rank, action.reason)
         elif isinstance(action, Cancel):
-            log.warning("%s; cancelling them", action.why)
+            log.warning("%s; cancelling their tasks", action.why)
+            self._cancelled = True
             self._peers.cancel()
 
     def _abandon(self) -> None:
-        """Ends the workers because the driver itself has failed, and waits for a limited time until they have ended."""
+        """Cancel the workers after an exception on the driver, and wait up to `GRACE_S` for them to exit."""
         self._coordinator.abort(None, "the driver has cancelled the fit")
         deadline = time.monotonic() + GRACE_S
         while (self._supervisor.present or not self._job_over) and time.monotonic() < deadline:

@@ -1,4 +1,4 @@
-"""Decides when a launch of workers is over, and what to do about failures: a state machine without I/O or a clock."""
+"""A state machine, without I/O or a clock, that decides when a launch has ended or must be cancelled."""
 
 from __future__ import annotations
 
@@ -6,14 +6,17 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
+from sparkdl.backends.base import StartProgress
+from sparkdl.backends.errors import InsufficientSlotsError
 from sparkdl.distributed.driver.coordinator import GONE
 from sparkdl.distributed.failure import Evidence, Failure, RankFailure
 from sparkdl.distributed.protocol.messages import Message, MessageKind
 
 __all__ = ["GRACE_S", "SETTLE_S", "Abort", "Action", "Cancel", "Finish", "SendMessage", "Supervisor"]
 
-SETTLE_S = 2.0  # for a job to end by itself after all of its ranks have
-GRACE_S = 10.0  # for all ranks to leave by themselves after one has failed, on top of the time-out
+SETTLE_S = 2.0  # time for a job to finish after all of its ranks have exited
+WRITE_S = 3600.0  # time for a task to write its shard before it connects
+GRACE_S = 10.0  # time, beyond the heartbeat timeout, for all ranks to exit after one has failed
 
 
 class SendMessage(NamedTuple):
@@ -24,20 +27,20 @@ class SendMessage(NamedTuple):
 
 
 class Abort(NamedTuple):
-    """Notify all ranks that one of them has failed."""
+    """Notify all ranks that `rank` has failed, or that the driver has given up if it is None."""
 
-    rank: int
+    rank: int | None
     reason: str
 
 
 class Cancel(NamedTuple):
-    """End the job."""
+    """Cancel the backend's job."""
 
     why: str
 
 
 class Finish(NamedTuple):
-    """The launch is over; failure is None where all went well."""
+    """End the launch. `failure` is None on success."""
 
     failure: Failure | None
 
@@ -46,8 +49,8 @@ Action = SendMessage | Abort | Cancel | Finish
 
 
 @dataclass
-class _Since:
-    """Times at which `tick` first found a condition true; None: it has not been."""
+class _Timestamps:
+    """The time at which `tick` first observed each condition, or None if it has not."""
 
     started: float | None = None
     connected: float | None = None
@@ -57,35 +60,44 @@ class _Since:
 
 
 class Supervisor:
-    """Supervises a launch of `size` ranks. Methods take events; `tick` returns the actions that are due.
+    """Supervise one launch. Events go in through the methods, and `tick` returns the actions that are due.
 
-    timeout_s: after a failure, the ranks have this time and GRACE_S to end by themselves. connect_timeout_s: a rank
-    that has not connected this long after the first one counts as lost, since all start together; where none has, twice
-    this long after they were started.
+    Args:
+        size: Number of ranks.
+        timeout_s: After a failure, ranks have this time plus `GRACE_S` to exit before the job is cancelled.
+        connect_timeout_s: If ranks start together, each must connect within this time of the first. In any case they
+            must connect within twice this time once all are running.
+        start_timeout_s: If ranks start one by one, the launch is cancelled after this time without progress.
     """
 
-    def __init__(self, size: int, timeout_s: float, connect_timeout_s: float) -> None:
+    def __init__(
+        self, size: int, timeout_s: float, connect_timeout_s: float, *, start_timeout_s: float = 180.0
+    ) -> None:
         self.present: set[int] = set()  # ranks whose connections are open
         self._size, self._connect_timeout_s = size, connect_timeout_s
         self._patience_s = timeout_s + GRACE_S
         self._evidence = Evidence()
         self._survivors: dict[int, Message] = {}
         self._ended: set[int] = set()
-        self._trouble: Abort | None = None  # the first failure
+        self._first_failure: Abort | None = None  # the first failure
         self._cancelled = False
         self._job_error: Exception | None = None
         self._job_over = False
         self._running = False
         self._answer_due = False
         self._stop_sent = False
-        self._since = _Since()
+        self._since = _Timestamps()
+        self._start_timeout_s = start_timeout_s
+        self._progress: StartProgress | None = None  # None if all ranks start together
+        self._stalled: InsufficientSlotsError | None = None
 
     def report(self, rank: int, message: Message) -> None:
-        """Takes a report of a rank, or the news that its connection has ended."""
+        """Record a message from a rank, or GONE if its connection has ended."""
         kind, data = message.kind, message.data
         if kind == MessageKind.HELLO:
             self._evidence.hosts[rank] = f"{data['host']}, process {data['pid']}"
             self.present.add(rank)
+            self._since.started = None
         elif kind in (MessageKind.STATE, MessageKind.EPOCH):
             self._answer_due = True
         elif kind == MessageKind.END:
@@ -97,56 +109,93 @@ class Supervisor:
             if self._cancelled:  # a consequence of the cancellation, not a cause
                 failure = replace(failure, own=False, culprit=None)
             self._evidence.failed[rank] = failure
-            self._trouble = self._trouble or Abort(rank, f"rank {rank} failed: {failure.kind}: {failure.text}")
+            self._first_failure = self._first_failure or Abort(
+                rank, f"rank {rank} failed: {failure.kind}: {failure.text}"
+            )
         elif kind == GONE:
             self.present.discard(rank)
             if rank not in self._ended and rank not in self._evidence.failed:
-                self._lose(rank, data["reason"])
+                self._mark_lost(rank, data["reason"])
 
     @property
     def waiting(self) -> bool:
-        """Whether nothing is known of any rank yet, not even that they were started."""
+        """Whether no rank is known to have started yet."""
         return not self._running and not self._evidence.hosts
 
     def started(self) -> None:
-        """Takes the news that all ranks run, whether they have connected or not."""
+        """Record that all ranks are running, although they may not have connected yet."""
         self._running = True
 
+    @property
+    def all_connected(self) -> bool:
+        """Whether every rank has connected, even if some have left since."""
+        return len(self._evidence.hosts) == self._size
+
+    def record_progress(self, progress: StartProgress) -> None:
+        """Record the scheduler's progress with ranks that start one by one. Any change restarts the start timeout."""
+        if progress != self._progress:
+            self._progress, self._since.started = progress, None
+
     def job_ended(self, error: Exception | None) -> None:
-        """Takes the news that the job has ended, and what it raised."""
+        """Record that the backend's job has ended, with its exception if it failed."""
         self._job_over, self._job_error = True, error
 
     def tick(self, now: float, stop_reason: str | None) -> list[Action]:
-        """Returns the actions due at `now`, seconds on any clock. stop_reason: why the driver wants the fit to end."""
-        self._find_absent(now)
-        actions = [*self._answers(stop_reason), *self._on_trouble(now)]
+        """Return the actions due at `now` (seconds on any clock). Pass `stop_reason` to stop the fit."""
+        if self._progress is None:
+            self._check_connections(now)
+        elif cancellation := self._check_start(now, self._progress, stop_reason is not None):
+            return cancellation
+        actions = [*self._build_replies(stop_reason), *self._on_failure(now)]
         if self._job_over:
             return [*actions, *self._on_job_over(now, stop_reason is not None)]
         return [*actions, *self._on_all_ended(now)]
 
-    def _lose(self, rank: int, reason: str) -> None:
+    def _mark_lost(self, rank: int, reason: str) -> None:
         self._evidence.lost.setdefault(rank, reason)
-        self._trouble = self._trouble or Abort(rank, f"rank {rank} failed: {reason}")
+        self._first_failure = self._first_failure or Abort(rank, f"rank {rank} failed: {reason}")
 
-    def _find_absent(self, now: float) -> None:
+    def _check_start(self, now: float, progress: StartProgress, stopping: bool) -> list[Action]:
+        """Bound the wait for ranks that start one by one, and release the slots of a partial start."""
+        if self.all_connected or self._first_failure is not None or self._cancelled or self._job_over:
+            return []
+        if self._since.started is None or progress.queued:
+            self._since.started = now
+        connected = len(self._evidence.hosts)
+        started = max(progress.started, connected)
+        limit_s = self._start_timeout_s if started < self._size else 2 * self._connect_timeout_s
+        if progress.writes_shards and started > connected:
+            limit_s = max(limit_s, WRITE_S)
+        if not stopping and now - self._since.started <= limit_s:
+            return []
+        if not stopping and started >= self._size:
+            for rank in sorted({*range(self._size)} - {*self._evidence.hosts}):
+                self._mark_lost(rank, f"it has not connected within {limit_s:g} s of its start")
+            return []
+        reason = f"Only {started} of {self._size} workers got a task slot within {limit_s:g} s"
+        reason = "The fit was stopped before all workers had started" if stopping else reason
+        self._stalled, self._cancelled = InsufficientSlotsError(reason, started), True
+        return [Abort(None, reason), Cancel(reason)]
+
+    def _check_connections(self, now: float) -> None:
         hosts = self._evidence.hosts
-        if self._trouble is not None or self.waiting:
+        if self._first_failure is not None or self.waiting:
             return
         if not hosts:
             if self._since.started is None:
                 self._since.started = now
             if now - self._since.started > 2 * self._connect_timeout_s:
                 for rank in range(self._size):
-                    self._lose(rank, f"it has not connected within {2 * self._connect_timeout_s:g} s of its start")
+                    self._mark_lost(rank, f"it has not connected within {2 * self._connect_timeout_s:g} s of its start")
             return
         if self._since.connected is None:
             self._since.connected = now
         if now - self._since.connected > self._connect_timeout_s:
             for rank in sorted({*range(self._size)} - {*hosts}):
-                self._lose(rank, f"it has not connected within {self._connect_timeout_s:g} s of the first")
+                self._mark_lost(rank, f"it has not connected within {self._connect_timeout_s:g} s of the first")
 
-    def _answers(self, stop_reason: str | None) -> list[Action]:
-        """The answer to a state, if one is due. A request to stop between two states is sent at once."""
+    def _build_replies(self, stop_reason: str | None) -> list[Action]:
+        """Acknowledge a reported state if one is pending. Otherwise forward a new stop request."""
         if self._answer_due:
             self._answer_due, self._stop_sent = False, stop_reason is not None
             return [SendMessage(MessageKind.GO, {"stop": stop_reason})]
@@ -155,13 +204,13 @@ class Supervisor:
             return [SendMessage(MessageKind.STOP, {"stop": stop_reason})]
         return []
 
-    def _on_trouble(self, now: float) -> list[Action]:
-        """Notifies all ranks of the first failure; some may be waiting for the driver. Cancels a job that lingers."""
-        if self._trouble is None or self._cancelled:
+    def _on_failure(self, now: float) -> list[Action]:
+        """Notify all ranks of the first failure, and cancel the job if they do not exit in time."""
+        if self._first_failure is None or self._cancelled:
             return []
         if self._since.trouble is None:
             self._since.trouble = now
-            return [self._trouble]
+            return [self._first_failure]
         known = {*self._evidence.failed, *self._evidence.lost, *self._ended}
         if self._job_over or now - self._since.trouble <= (SETTLE_S if len(known) == self._size else self._patience_s):
             return []
@@ -169,18 +218,20 @@ class Supervisor:
         return [Cancel("workers have not ended after a failure")]
 
     def _on_job_over(self, now: float, stopping: bool) -> list[Action]:
-        """Finishes once all connections have ended, so that no report is missed."""
+        """Finish once all connections have closed, so that no report is missed."""
         if self._since.job_ended is None:
             self._since.job_ended = now
         patience_s = SETTLE_S if stopping else self._patience_s  # a fit that is to end needs no survivors
         if self.present and now - self._since.job_ended < patience_s:
             return []
+        if self._stalled is not None:
+            return [Finish(Failure(self._stalled, transient=False))]
         if self._job_error is None or len(self._ended) == self._size:  # or was cancelled after its work
             return [Finish(None)]
         return [Finish(replace(self._evidence.cause(self._job_error), survivors=self._survivors))]
 
     def _on_all_ended(self, now: float) -> list[Action]:
-        """Cancels a job that does not end although all its ranks have, as on a frozen executor."""
+        """Cancel a job that keeps running after all ranks have finished, as on a hung executor."""
         if len(self._ended) < self._size:
             return []
         if self._since.all_ended is None:

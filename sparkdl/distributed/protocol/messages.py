@@ -1,16 +1,12 @@
-"""The kinds of messages between workers and driver, and the values that each must hold.
+"""Kinds and schemas of the messages between the ranks and the driver.
 
-A message that does not fit its schema ends the connection with its sender. So the code that handles messages can rely
-on their keys, the types of the values, and the shapes of the run's arrays.
-
-The kinds of messages between the ranks and the driver.
+A message that violates its schema closes the sender's connection, so handlers can rely on keys, types and shapes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import fields
-from enum import StrEnum
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -18,6 +14,7 @@ from sparkdl._typing import Array
 from sparkdl.train.profiling.usage import Usage
 from sparkdl.train.sparse.dirty_rows import CUT
 from sparkdl.train.state import COUNTERS, Run
+from sparkdl.versions import StrEnum
 
 __all__ = [
     "ABORT",
@@ -36,11 +33,11 @@ class MessageKind(StrEnum):
     """The kind of a message. The comments name the values that it carries."""
 
     HELLO = "hello"  # host, pid: the rank has connected
-    STEPS = "steps"  # steps: counters and figures of the updates since the last report; from rank 0
+    STEPS = "steps"  # steps: counters and metrics of the updates since the last report; from rank 0
     USAGE = "usage"  # the fields of a `Usage`; profile, where updates were timed; from every rank, every few seconds
     STATE = "state"  # a `RunState` within an epoch, from rank 0, which then waits for GO
-    EPOCH = "epoch"  # the same after an epoch; record: the epoch's figures
-    PART = "part"  # what a rank adds to the next state where each holds a part of the model; from every rank
+    EPOCH = "epoch"  # the same after an epoch; record: the epoch's metrics
+    PART = "part"  # a rank's share of a partitioned state; from every rank
     SURVIVOR = "survivor"  # run: counters; sent when another rank was lost (`recovery`)
     FAILED = "failed"  # the fields of a `RankFailure`
     END = "end"  # profile: the rank has finished
@@ -48,13 +45,13 @@ class MessageKind(StrEnum):
     STOP = "stop"  # the same, sent between two states
 
 
-ALIVE = "alive"  # what either end sends while it has nothing else to send
-GATHER = "gather"  # a rank's text for all ranks; the texts of all of them
-ABORT = "abort"  # that a rank has failed
+ALIVE = "alive"  # heartbeat, sent by both ends
+GATHER = "gather"  # a rank's allgather contribution, or the result
+ABORT = "abort"  # tells the ranks that one of them has failed
 
 
 class Message(NamedTuple):
-    """`data` holds what JSON can, NaN and infinities too; `arrays` contiguous arrays by name."""
+    """A message with JSON values (NaN and infinities allowed) in `data` and named contiguous `arrays`."""
 
     kind: str
     data: Mapping[str, Any] = {}
@@ -62,11 +59,12 @@ class Message(NamedTuple):
 
 
 class MessageSchema(NamedTuple):
-    """What a kind of message must hold; it may hold more.
+    """The required contents of one kind of message. Extra keys are allowed.
 
-    A value's type is said by a class or union of classes (a float may be an integer), `[t]` for a list of t, `{str: t}`
-    for a table of t, `{"key": t, ...}` for a table with these keys, and `(t, u)` where t or u will do. arrays: by name,
-    arrays of the same shape and dtype; of a state with some rows of large tables (`TableRows`), the dtype and the axes.
+    Attributes:
+        data: Type of each value: a class or union (float accepts int), `[t]` for a list, `{str: t}` for any mapping,
+            `{"key": t}` for a mapping with required keys, or `(t, u)` for either type.
+        arrays: Templates for shape and dtype. Arrays reduced to changed embedding rows must match in dtype and ndim.
     """
 
     data: Mapping[Any, Any] = {}
@@ -85,11 +83,11 @@ ANSWERS: Mapping[str, MessageSchema] = {
     MessageKind.GO: MessageSchema({"stop": str | None}),
     MessageKind.STOP: MessageSchema({"stop": str}),
 }
-"""Messages of the driver."""
+"""Schemas of the messages that the driver sends."""
 
 
 def report_schemas(state: Mapping[str, Array]) -> dict[str, MessageSchema]:
-    """Messages of the ranks. `state`: arrays of a run's state, `metrics` among them, whose shapes do not change."""
+    """Return the schemas of the messages that ranks send. `state` holds the fixed-shape state arrays."""
     metrics = {name: a for name, a in state.items() if name == "metrics"}
     return {
         ALIVE: MessageSchema(),
@@ -112,44 +110,46 @@ def report_schemas(state: Mapping[str, Array]) -> dict[str, MessageSchema]:
 
 
 def violation(message: Message, schemas: Mapping[str, MessageSchema]) -> str | None:
-    """Where the message does not fit the schema of its kind; None if it does."""
+    """Describe the first schema violation in a message, or return None if it is valid."""
     if message.kind not in schemas:
-        return f"no kind of message is called {message.kind!r}"
+        return f"unknown message kind {message.kind!r}"
     schema = schemas[message.kind]
-    found = next(chain(_misfits("", message.data, schema.data), _unlike(message.arrays, schema.arrays)), None)
-    return found and f"{message.kind}{found}"
+    problem = next(
+        chain(_find_type_errors("", message.data, schema.data), _find_array_errors(message.arrays, schema.arrays)), None
+    )
+    return problem and f"{message.kind}{problem}"
 
 
-def _misfits(place: str, value: Any, kind: Any) -> Iterator[str]:
-    """Where value is not as `MessageSchema` says."""
+def _find_type_errors(path: str, value: Any, kind: Any) -> Iterator[str]:
+    """Yield a description of each place where `value` does not have the schema type `kind`."""
     if isinstance(kind, tuple):
-        if all(any(_misfits(place, value, each)) for each in kind):
-            yield from _misfits(place, value, kind[-1])
+        if all(any(_find_type_errors(path, value, each)) for each in kind):
+            yield from _find_type_errors(path, value, kind[-1])
     elif isinstance(kind, list):
         if not isinstance(value, list):
-            yield f"{place} is no list"
+            yield f"{path} must be a list"
             return
         for i, item in enumerate(value):
-            yield from _misfits(f"{place}[{i}]", item, kind[0])
+            yield from _find_type_errors(f"{path}[{i}]", item, kind[0])
     elif isinstance(kind, Mapping):
         if not isinstance(value, Mapping):
-            yield f"{place} is no table"
+            yield f"{path} must be a mapping"
             return
         wanted = dict.fromkeys(value, kind[str]) if str in kind else kind
         for key, each in wanted.items():
             if key in value:
-                yield from _misfits(f"{place}.{key}", value[key], each)
+                yield from _find_type_errors(f"{path}.{key}", value[key], each)
             else:
-                yield f"{place} has no {key!r}"
+                yield f"{path} has no {key!r}"
     elif not isinstance(value, int | float if kind is float else kind or type(None)):
-        yield f"{place} is {value!r:.40}, not {getattr(kind, '__name__', kind)}"
+        yield f"{path} is {value!r:.40}, not {getattr(kind, '__name__', kind)}"
 
 
-def _unlike(arrays: Mapping[str, Array], wanted: Mapping[str, Array]) -> Iterator[str]:
-    for name, like in wanted.items():
+def _find_array_errors(arrays: Mapping[str, Array], wanted: Mapping[str, Array]) -> Iterator[str]:
+    for name, template in wanted.items():
         cut = arrays.get(name + CUT)
         a = arrays.get(name, cut)
         if a is None:
             yield f" has no array {name!r}"
-        elif a.dtype != like.dtype or (a.ndim != like.ndim if a is cut else a.shape != like.shape):
-            yield f" has an array {name!r} of {a.dtype} and shape {a.shape}, not {like.dtype} and {like.shape}"
+        elif a.dtype != template.dtype or (a.ndim != template.ndim if a is cut else a.shape != template.shape):
+            yield f" has an array {name!r} of {a.dtype} and shape {a.shape}, not {template.dtype} and {template.shape}"

@@ -19,27 +19,32 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm.transport.stream import Stream
 from sparkdl.distributed.protocol.messages import Message, MessageSchema, violation
-from sparkdl.errors import InvalidValueError
+from sparkdl.errors import InvalidValueError, SparkdlError
 from sparkdl.storage.mapped import mapped_zeros
 
 __all__ = ["MAX_TEXT_BYTES", "Wire", "WireError"]
 
 MAX_TEXT_BYTES = 1 << 26
-MAX_AXES, MAX_ENTRIES = 32, 1 << 48  # of an array; empty ones have to stay within them too
+MAX_AXES, MAX_ENTRIES = 32, 1 << 48  # limits per array, which also apply to empty arrays
 _MAGIC = b"SDLc"
 _HEAD = struct.Struct("<4sIQ")
 _DTYPES = {"float64", "float32", "float16", "int64", "int32", "uint8"}
 
 
-class WireError(OSError):
-    """Bytes that are no message of this protocol, are longer than agreed, or do not fit the message's schema."""
+class WireError(SparkdlError, OSError):
+    """A received message is malformed, too large or violates its schema."""
 
 
 class Wire:
-    """Sends and receives messages over a connected stream. One thread may send while another receives.
+    """Send and receive messages over a stream. One thread may send while another receives.
 
-    peer: who is at the other end, for errors. schema: of the messages that arrive. max_bytes: the limit of a message's
-    arrays. timeout_s of the methods is how long nothing may move: a long message over a slow line may take longer.
+    Timeouts limit the time without progress, so a large message on a slow link may take longer.
+
+    Args:
+        stream: Connected stream.
+        peer: Name of the other end, for error messages.
+        schema: Schemas of incoming messages, by kind.
+        max_bytes: Maximum size of the arrays in an incoming message.
     """
 
     def __init__(self, stream: Stream, peer: str, schema: Mapping[str, MessageSchema], max_bytes: int) -> None:
@@ -47,12 +52,12 @@ class Wire:
         self._lock = threading.Lock()  # TLS does not allow a read during a write
 
     def send(self, message: Message, timeout_s: float) -> None:
-        """Send all of it. Errors: OSError, TimeoutError among them, after which the wire cannot be used."""
+        """Send a complete message. After an OSError (including TimeoutError), the wire is unusable."""
         arrays = {name: np.asarray(a, order="C") for name, a in message.arrays.items()}
-        kinds = [[name, str(a.dtype), list(a.shape)] for name, a in arrays.items()]
-        text = json.dumps([message.kind, message.data, kinds]).encode()
+        specs = [[name, str(a.dtype), list(a.shape)] for name, a in arrays.items()]
+        text = json.dumps([message.kind, message.data, specs]).encode()
         head = _HEAD.pack(_MAGIC, len(text), sum(a.nbytes for a in arrays.values()))
-        for part in (memoryview(head + text), *(_bytes_of(a) for a in arrays.values())):
+        for part in (memoryview(head + text), *(_as_bytes(a) for a in arrays.values())):
             while part:
                 with self._lock:
                     count = self._stream.write(part)
@@ -61,42 +66,44 @@ class Wire:
                     self._stream.wait(selectors.EVENT_WRITE, timeout_s)
 
     def receive(self, timeout_s: float) -> Message:
-        """The next message. Errors: OSError, TimeoutError and WireError among them."""
-        magic, text_bytes, array_bytes = _HEAD.unpack(self._exactly(_HEAD.size, timeout_s))
+        """Return the next message, or raise an OSError such as TimeoutError or WireError."""
+        magic, text_bytes, array_bytes = _HEAD.unpack(self._read_exactly(_HEAD.size, timeout_s))
         if magic != _MAGIC or text_bytes > MAX_TEXT_BYTES or array_bytes > self._max_bytes:
             raise WireError(
-                f"a message of {self._peer} begins with {magic!r} and announces {text_bytes:,} + {array_bytes:,} "
+                f"a message from {self._peer} begins with {magic!r} and announces {text_bytes:,} + {array_bytes:,} "
                 f"bytes; at most {MAX_TEXT_BYTES:,} + {self._max_bytes:,} are accepted"
             )
-        text = self._exactly(text_bytes, timeout_s)
+        text = self._read_exactly(text_bytes, timeout_s)
         try:
-            kind, data, kinds = _parsed(text)
+            kind, data, specs = _parse_header(text)
         except (ValueError, TypeError, RecursionError) as e:
-            raise WireError(f"a message of {self._peer} cannot be read: {e}") from e
-        if sum(nbytes for *_, nbytes in kinds) != array_bytes:
-            raise WireError(f"a message of {self._peer} announces {array_bytes:,} bytes of arrays and describes others")
-        arrays = {name: mapped_zeros(shape, dtype) for name, dtype, shape, _ in kinds}
+            raise WireError(f"a message from {self._peer} cannot be read: {e}") from e
+        if sum(nbytes for *_, nbytes in specs) != array_bytes:
+            raise WireError(
+                f"a message from {self._peer} announces {array_bytes:,} bytes, which does not match its array shapes"
+            )
+        arrays = {name: mapped_zeros(shape, dtype) for name, dtype, shape, _ in specs}
         for array in arrays.values():
-            self._fill(_bytes_of(array), timeout_s)
+            self._fill(_as_bytes(array), timeout_s)
         message = Message(kind, data, arrays)
-        if wrong := violation(message, self._schema):
-            raise WireError(f"a message of {self._peer} is malformed: {wrong}")
+        if problem := violation(message, self._schema):
+            raise WireError(f"a message from {self._peer} is malformed: {problem}")
         return message
 
     def pending(self) -> bool:
-        """Whether something has arrived."""
+        """Return whether data is waiting to be received."""
         return self._stream.readable
 
     def shut(self) -> None:
-        """End the connection: a thread that waits in `receive` gets an error."""
+        """Shut down the connection, which makes a blocked `receive` raise."""
         self._stream.shut()
 
     def close(self) -> None:
-        """End the connection and release it; no thread may be in `receive` any more."""
+        """Shut down and release the connection. No thread may still be in `receive`."""
         self._stream.shut()
         self._stream.close()
 
-    def _exactly(self, count: int, timeout_s: float) -> bytearray:
+    def _read_exactly(self, count: int, timeout_s: float) -> bytearray:
         data = bytearray(count)
         self._fill(memoryview(data), timeout_s)
         return data
@@ -110,20 +117,20 @@ class Wire:
                 self._stream.wait(selectors.EVENT_READ, timeout_s)
 
 
-def _parsed(text: bytearray) -> tuple[str, dict[str, Any], list[tuple[str, str, list[int], int]]]:
-    """Kind, data, and name, dtype, shape and bytes of each array; nothing of their size is allocated yet."""
-    kind, data, kinds = json.loads(text)
-    if not isinstance(kind, str) or not isinstance(data, dict) or len({name for name, *_ in kinds}) < len(kinds):
-        raise InvalidValueError("kind, values and arrays by name are expected")
-    return kind, data, [(str(name), dtype, shape, _nbytes(dtype, shape)) for name, dtype, shape in kinds]
+def _parse_header(text: bytearray) -> tuple[str, dict[str, Any], list[tuple[str, str, list[int], int]]]:
+    """Parse a JSON header into kind, data and (name, dtype, shape, bytes) per array, without allocating arrays."""
+    kind, data, specs = json.loads(text)
+    if not isinstance(kind, str) or not isinstance(data, dict) or len({name for name, *_ in specs}) < len(specs):
+        raise InvalidValueError("the header must hold a message kind, a mapping of values and uniquely named arrays")
+    return kind, data, [(str(name), dtype, shape, _nbytes(dtype, shape)) for name, dtype, shape in specs]
 
 
 def _nbytes(dtype: str, shape: list[int]) -> int:
-    whole = len(shape) <= MAX_AXES and all(isinstance(n, int) and n >= 0 for n in shape)
-    if dtype not in _DTYPES or not whole or math.prod(n or 1 for n in shape) > MAX_ENTRIES:
-        raise InvalidValueError(f"no array is of type {dtype!r} and shape {shape}")
+    valid_shape = len(shape) <= MAX_AXES and all(isinstance(n, int) and n >= 0 for n in shape)
+    if dtype not in _DTYPES or not valid_shape or math.prod(n or 1 for n in shape) > MAX_ENTRIES:
+        raise InvalidValueError(f"unsupported array dtype {dtype!r} or shape {shape}")
     return math.prod(shape) * np.dtype(dtype).itemsize
 
 
-def _bytes_of(array: Array) -> memoryview:
+def _as_bytes(array: Array) -> memoryview:
     return array.reshape(-1).view(np.uint8).data if array.size else memoryview(b"")

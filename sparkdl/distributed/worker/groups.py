@@ -1,4 +1,4 @@
-"""Process groups beside that of all ranks: for servers and queues, and for workers that act as one."""
+"""Additional process groups for servers, work queues and groups of ranks that act as one worker."""
 
 from __future__ import annotations
 
@@ -15,61 +15,65 @@ from sparkdl.comm.transport.subgroup import Subgroup
 __all__ = ["NewGroup", "WorkerGroup", "group_maker"]
 
 NewGroup = Callable[[str, Sequence[Endpoint]], list[Transport]]
-"""Joins the process group of a name with one transport for each endpoint, at least one.
+"""Join a named process group and return one transport per endpoint. All ranks call this together.
 
-All ranks call it together. The caller closes the transports; `WorkerContext.new_group` does so in the end.
+The caller must close the transports, except those from `WorkerContext.new_group`.
 """
 
 
 def group_maker(member: Member, launch: GroupId, options: TransportOptions, allgather: AllGather) -> NewGroup:
-    """Returns what makes further process groups on this rank. Errors: CommError."""
+    """Return the function with which this rank joins additional process groups."""
 
     def new_group(name: str, endpoints: Sequence[Endpoint]) -> list[Transport]:
         group, joint = launch._replace(job_id=f"{launch.job_id}/{name}"), _ThreadAllgather(allgather, len(endpoints))
         with ThreadPoolExecutor(len(endpoints), thread_name_prefix="sparkdl-connect") as pool:
-            found = [pool.submit(member.connect, group, options, joint, endpoint) for endpoint in endpoints]
-            wait(found)
-        failed = [e for future in found if (e := future.exception()) is not None]
+            futures = [pool.submit(member.connect, group, options, joint, endpoint) for endpoint in endpoints]
+            wait(futures)
+        failed = [e for future in futures if (e := future.exception()) is not None]
         if failed:
-            for future in found:
+            for future in futures:
                 if future.exception() is None:
                     future.result().close()
             raise next((e for e in failed if not isinstance(e, threading.BrokenBarrierError)), failed[0])
-        return [future.result() for future in found]
+        return [future.result() for future in futures]
 
     return new_group
 
 
 class _ThreadAllgather:
-    """An allgather for `count` threads of each process, by one allgather of the processes."""
+    """An allgather among `count` threads per process, built on one allgather among the processes."""
 
     def __init__(self, allgather: AllGather, count: int) -> None:
         self._allgather = allgather
-        self._given: list[str] = []
-        self._found: list[str] = []
+        self._contributions: list[str] = []
+        self._result: list[str] = []
         self._lock = threading.Lock()
         self._barrier = threading.Barrier(count, action=self._exchange)
 
     def __call__(self, text: str) -> list[str]:
         with self._lock:
-            self._given.append(text)
+            self._contributions.append(text)
         self._barrier.wait()
-        return self._found  # the next exchange waits for this thread too
+        return self._result  # the next exchange waits for this thread too
 
     def _exchange(self) -> None:
-        given, self._given = self._given, []
-        self._found = [text for texts in self._allgather(json.dumps(given)) for text in json.loads(texts)]
+        contributions, self._contributions = self._contributions, []
+        self._result = [text for texts in self._allgather(json.dumps(contributions)) for text in json.loads(texts)]
 
 
 class WorkerGroup:
-    """Consecutive ranks that act as one worker: they train in step, and only their leader talks to servers and queues.
+    """Consecutive ranks that train synchronously as one worker. Only the leader talks to servers and queues.
 
-    A group has `members` ranks; the last one may be smaller. The first `dedicated` ranks only serve and belong to no
-    group. All ranks create theirs together.
+    Groups have `members` ranks, except that the last may be smaller. The first `dedicated` ranks are servers and belong
+    to no group. All ranks construct this object together.
 
-    trains: whether this rank belongs to a group. leader: the first rank of its group. leads: whether that is this rank.
-    leaders: those of all `count` groups. clients: the ranks that talk to servers and queues: the leaders, then the
-    dedicated ranks.
+    Attributes:
+        trains: Whether this rank belongs to a group.
+        leader: First rank of this rank's group.
+        leads: Whether this rank is a leader.
+        leaders: Leaders of all groups.
+        count: Number of groups.
+        clients: Ranks that talk to servers and queues: the leaders, followed by the dedicated ranks.
     """
 
     def __init__(self, comm: Transport, new_group: NewGroup, members: int = 1, dedicated: int = 0) -> None:
@@ -88,23 +92,26 @@ class WorkerGroup:
 
     @property
     def is_client(self) -> bool:
-        """Whether this rank is one of `clients`."""
+        """Whether this rank talks to servers and queues."""
         return self.leads or not self.trains
 
     @property
     def sent_bytes(self) -> int:
-        """What this rank has sent within its group."""
+        """The number of bytes that this rank has sent within its group."""
         return 0 if self._comm is None else self._comm.sent_bytes
 
     def add(self, vec: Array, everywhere: bool) -> None:
-        """Sum vec (n,) over the group, in place: on all members, or on the leader alone, which uses up the others'."""
+        """Sum vec (n,) over the group in place: allreduce if `everywhere`, otherwise reduce to the leader.
+
+        After a reduce, the other members' vectors are undefined.
+        """
         if self._comm is not None and everywhere:
             allreduce(self._comm, vec, algorithm="shared")  # or by messages, where its ranks share no memory
         elif self._comm is not None:
             reduce(self._comm, vec)
 
     def gather(self, vec: Array) -> list[Array]:
-        """Returns the vectors of all members, which may differ in length, on all of them."""
+        """Allgather the members' vectors, which may differ in length."""
         return [vec] if self._comm is None else allgatherv(self._comm, vec)
 
     def broadcast(self, *arrays: Array) -> None:
@@ -114,7 +121,7 @@ class WorkerGroup:
                 broadcast(self._comm, a)
 
     def close(self, error: BaseException | None = None) -> None:
-        """Leave the group; after an error, with a message to the other members."""
+        """Leave the group, notifying the other members if `error` is given."""
         comm, self._comm = self._comm, None
         if comm is not None and error is None:
             comm.close()

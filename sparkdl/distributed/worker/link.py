@@ -1,4 +1,4 @@
-"""A worker's connection with the driver."""
+"""A rank's connection to the driver."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Any
 from typing_extensions import Self
 
 from sparkdl._typing import Array
+from sparkdl.backends.errors import DriverUnreachableError
 from sparkdl.comm import PeerAborted
 from sparkdl.comm.transport.auth import ConnectionId, Identity, Refused, client_handshake
 from sparkdl.comm.transport.handshake import HANDSHAKE_S, Handshake
@@ -24,43 +25,47 @@ from sparkdl.errors import TrainingError
 
 __all__ = ["DRIVER_HEARTBEATS", "Link"]
 
-DRIVER_HEARTBEATS = 3  # of them within timeout_s, from either end
-REPORTS_PER_S = 100  # about usage, that the driver gets at most from all ranks
+DRIVER_HEARTBEATS = 3  # heartbeats per timeout_s, in each direction
+REPORTS_PER_S = 100  # cap on the usage reports of all ranks together
 RETRY_S = 0.3
 MAX_ANSWER_BYTES = 1 << 20  # arrays go to the driver, not from it
 
 
 class Link:
-    """Reports of one rank, and the driver's answers. A driver that is silent for `timeout_s` counts as lost.
+    """Send a rank's reports to the driver and receive its replies.
 
-    usage: what this rank has spent, as `MessageKind.USAGE` has it, once it can tell; the driver hears it every few
-    seconds.
+    Methods raise TrainingError if the driver is silent for `timeout_s`, and PeerAborted if it reports a failed rank.
 
-    Errors: TrainingError from all methods; PeerAborted where the driver says that a rank has failed.
+    Attributes:
+        usage: Returns the payload of a USAGE message. Once set, usage reports replace plain heartbeats.
     """
 
     def __init__(self, wire: Wire, rank: int, size: int, timeout_s: float) -> None:
         self._wire, self._rank, self._timeout_s = wire, rank, timeout_s
         self._report_s = max(1.0, size / REPORTS_PER_S)
         self._lock = threading.Lock()
+        self._deferred: list[Message] = []  # stop requests that arrived during an allgather
         self._closed = threading.Event()
         self.usage: Callable[[], Mapping[str, Any]] | None = None
-        self._beating = threading.Thread(target=self._beat, name=f"sparkdl-link-{rank}", daemon=True)
-        self._beating.start()
+        self._heartbeat_thread = threading.Thread(
+            target=self._send_heartbeats, name=f"sparkdl-link-{rank}", daemon=True
+        )
+        self._heartbeat_thread.start()
 
     @classmethod
     def to(cls, address: tuple[str, int], identity: Identity, options: TransportOptions) -> Link:
-        """Connect with the coordinator at address, whose rank is the last of the identity's size.
+        """Connect to the coordinator at `address` and wait for its first heartbeat.
 
-        Returns once it has sent something: from then on its answers reach this rank.
+        Raises:
+            DriverUnreachableError: If that does not succeed within `options.connect_timeout_s`.
         """
         deadline, tls = time.monotonic() + options.connect_timeout_s, tls_of(options)
         while True:
             try:
-                return cls(_connected(address, identity, tls), identity.rank, identity.size, options.timeout_s)
+                return cls(_connect(address, identity, tls), identity.rank, identity.size, options.timeout_s)
             except (OSError, Refused) as e:
                 if time.monotonic() + RETRY_S >= deadline or isinstance(e, Refused):
-                    raise TrainingError(
+                    raise DriverUnreachableError(
                         f"rank {identity.rank} cannot reach the driver at {address[0]} port {address[1]}: {e}. "
                         "Executors must be able to connect to spark.driver.host; a firewall may need "
                         "network.port_range."
@@ -68,38 +73,42 @@ class Link:
                 time.sleep(RETRY_S)
 
     def send(self, kind: str, data: Mapping[str, Any] | None = None, arrays: Mapping[str, Array] | None = None) -> None:
-        """Report to the driver."""
+        """Send a message to the driver."""
         try:
             with self._lock:
                 self._wire.send(Message(kind, data or {}, arrays or {}), self._timeout_s)
         except OSError as e:
-            raise self._lost(e) from e
+            raise self._build_lost_error(e) from e
 
     def poll(self) -> Message | None:
-        """An answer that has arrived, or None, without waiting."""
+        """Return a pending message from the driver, or None, without blocking."""
+        if self._deferred:
+            return self._deferred.pop(0)
         while self._wire.pending():
-            message = self._next()
+            message = self._read_message()
             if message.kind != ALIVE:
-                return self._checked(message)
+                return self._raise_if_aborted(message)
         return None
 
     def receive(self) -> Message:
-        """The driver's next answer. While it is busy it shows that it is alive; there is no other limit."""
-        while (message := self._next()).kind == ALIVE:
+        """Wait for the driver's next message for as long as its heartbeats keep arriving."""
+        while (message := self._read_message()).kind == ALIVE:
             pass
-        return self._checked(message)
+        return self._raise_if_aborted(message)
 
     def allgather(self, text: str) -> list[str]:
-        """The texts of all ranks, through the driver. Errors: PeerAborted where a rank has failed meanwhile."""
+        """Exchange one string with all ranks through the driver, and return the strings in rank order."""
         self.send(GATHER, {"text": text})
-        texts: list[str] = self.receive().data["texts"]
+        while (message := self.receive()).kind != GATHER:
+            self._deferred.append(message)
+        texts: list[str] = message.data["texts"]
         return texts
 
     def close(self) -> None:
-        """End the connection and the thread that shows the driver that this process is alive."""
+        """Close the connection and stop the heartbeat thread."""
         self._closed.set()
         self._wire.shut()
-        self._beating.join()
+        self._heartbeat_thread.join()
         self._wire.close()
 
     def __enter__(self) -> Self:
@@ -108,7 +117,7 @@ class Link:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
         self.close()
 
-    def _beat(self) -> None:
+    def _send_heartbeats(self) -> None:
         while not self._closed.wait(min(self._timeout_s / DRIVER_HEARTBEATS, self._report_s)):
             try:
                 if self.usage is None:
@@ -118,24 +127,24 @@ class Link:
             except TrainingError:
                 return  # the next call of another method finds out
 
-    def _checked(self, message: Message) -> Message:
+    def _raise_if_aborted(self, message: Message) -> Message:
         if message.kind == ABORT:
             raise PeerAborted(message.data["reason"], rank=self._rank, culprit=message.data["culprit"])
         return message
 
-    def _next(self) -> Message:
+    def _read_message(self) -> Message:
         try:
             return self._wire.receive(self._timeout_s)
         except OSError as e:
-            raise self._lost(e) from e
+            raise self._build_lost_error(e) from e
 
-    def _lost(self, error: OSError) -> TrainingError:
+    def _build_lost_error(self, error: OSError) -> TrainingError:
         why = f"it has been silent for {self._timeout_s:g} s" if isinstance(error, TimeoutError) else str(error)
         return TrainingError(f"rank {self._rank} has lost the driver: {why}")
 
 
-def _connected(address: tuple[str, int], identity: Identity, tls: Tls | None) -> Wire:
-    """An authenticated connection over which the driver has sent its first message."""
+def _connect(address: tuple[str, int], identity: Identity, tls: Tls | None) -> Wire:
+    """Open an authenticated connection and wait for the driver's first message."""
     stream = stream_over(socket.create_connection(address, HANDSHAKE_S), tls, address[0])
     try:
         handshake = Handshake(stream, client_handshake(identity, ConnectionId(identity.size - 1, 0)))

@@ -1,4 +1,4 @@
-"""What one rank runs: it connects with the other ranks, trains, and reports to the driver.
+"""Entry point of a rank: connect to the other ranks, train, and report to the driver.
 
 Rank 0 reports steps, epochs and states. The driver's answers reach all ranks with the next step or, after an epoch,
 before the next one begins.
@@ -38,15 +38,19 @@ __all__ = ["DriverAddress", "WorkerJob", "run_rank"]
 
 log = logging.getLogger(__name__)
 
-LOG_S = 0.1  # steps are reported together, this often
+LOG_S = 0.1  # interval between batches of step reports
 
 
 @dataclass(frozen=True)
 class DriverAddress:
-    """How a rank finds the driver, and through it the other ranks.
+    """The information that a rank needs to connect to the driver.
 
-    It is sent with the code, not with the job's data, so that a failure to load those can be reported.
-    group: of all ranks. address: host and port of the driver's `Coordinator`. network: the options of every transport.
+    It is sent with the task closure rather than with the job, so that a failure to load the job can be reported.
+
+    Attributes:
+        group: Process group of all ranks.
+        address: Host and port of the `Coordinator`.
+        network: Options for every transport.
     """
 
     group: GroupId
@@ -56,10 +60,14 @@ class DriverAddress:
 
 @dataclass(frozen=True)
 class WorkerJob:
-    """What every rank gets besides arrays.
+    """The description of the fit that every rank receives, excluding the state arrays.
 
-    values: those of the `RunState` to start from. every_steps: updates between two states that the driver wants.
-    parts: the number of the part of the model that each rank holds; empty where all hold the whole model.
+    Attributes:
+        mode: Training strategy.
+        task: Specification of the fit.
+        values: Non-array values of the initial `RunState`.
+        every_steps: Steps between state reports, or None to report only after each epoch.
+        parts: Index of each rank's model partition. Empty if every rank holds the full model.
     """
 
     mode: PeerMode
@@ -69,28 +77,35 @@ class WorkerJob:
     parts: tuple[int, ...] = ()
 
     def reports_part(self, rank: int) -> bool:
-        """Whether a rank reports its part of the model to the driver: the first of those that hold it does."""
+        """Return whether `rank` is the first replica of its partition, which reports it to the driver."""
         return bool(self.parts) and self.parts.index(self.parts[rank]) == rank
 
 
 def run_rank(
     driver: DriverAddress, job: Remote[WorkerJob], states: Sequence[Mapping[str, Remote[Array]]], member: Member
 ) -> None:
-    """Runs one rank from connecting to its last report. A failure is reported to the driver, then to the other ranks.
+    """Run one rank from connection to final report, and report any failure to the driver.
 
-    states: the arrays of the `RunState` to start from, for each part of the model.
+    `states` holds the arrays of the initial `RunState` for each model partition.
     """
     network, group = driver.network, driver.group
     identity = Identity.of(member.rank, member.size + 1, group.job_id, group.attempt, group.secret)
     with Link.to(driver.address, identity, network) as link:
         try:
             link.send(MessageKind.HELLO, {"host": socket.gethostname(), "pid": os.getpid()})
-            given, handle = job.value, member.handle
+            worker_job, handle = job.value, member.handle
             with member.connect(group, network, link.allgather) as comm:
                 new_group = group_maker(member, group, network, link.allgather)
-                _train(given, states[given.parts[member.rank] if given.parts else 0], handle, comm, new_group, link)
+                _train(
+                    worker_job,
+                    states[worker_job.parts[member.rank] if worker_job.parts else 0],
+                    handle,
+                    comm,
+                    new_group,
+                    link,
+                )
         except BaseException as error:
-            _report(link, member.size, error)
+            _report_failure(link, member.size, error)
             raise
 
 
@@ -102,7 +117,7 @@ def _train(
     new_group: NewGroup,
     link: Link,
 ) -> None:
-    run = _restored(
+    run = _restore_run(
         RunState({name: np.array(shared.read_once()) for name, shared in arrays.items()}, job.values), comm.rank
     )
     own, run.strategy_state = split_own(run.strategy_state)
@@ -112,11 +127,11 @@ def _train(
         joined = [comm]
 
         def join(name: str, endpoints: Sequence[Endpoint]) -> list[Transport]:
-            found = new_group(name, endpoints)
-            joined.extend(found)
-            for transport in found:
+            transports = new_group(name, endpoints)
+            joined.extend(transports)
+            for transport in transports:
                 stack.push(transport)  # after an error, its other ranks are told
-            return found
+            return transports
 
         context = WorkerContext(job.task, run, comm, worker, join, job.every_steps, own=own)
         steps = job.mode.steps(context)
@@ -126,15 +141,15 @@ def _train(
         loop = Loop(job.task, run, [reporter])
         try:
             loop.train(steps)
-            reporter.last(loop)
+            reporter.finish(loop)
             barrier(comm)
         except CommError:
             send_survivor_state(link, run, steps.survivor_state())
             raise
 
 
-def _restored(state: RunState, rank: int) -> Run:
-    """The run from which this rank goes on. Rank 0 alone keeps the figures of the epoch so far: they are summed."""
+def _restore_run(state: RunState, rank: int) -> Run:
+    """Build a rank's initial training state. Only rank 0 keeps the partial epoch metrics, as they get summed."""
     run = Run(state.arrays["params"])
     run.restore(state)
     if rank:
@@ -147,18 +162,19 @@ def _close(steps: WorkerSteps, kind: type[BaseException] | None, error: BaseExce
 
 
 class _Reporter(Callback):
-    """Reports to the driver what the loop does. Every rank has one, since a state is gathered from all of them."""
+    """Report training progress to the driver. It runs on every rank, because gathering a state is collective."""
 
     def __init__(self, context: WorkerContext, steps: WorkerSteps, link: Link, job: WorkerJob) -> None:
         self._context, self._steps, self._link, self._every = context, steps, link, job.every_steps
-        self._first = context.comm.rank == 0
-        self._divided, self._reports_part = bool(job.parts), job.reports_part(context.comm.rank)
+        self._is_root = context.comm.rank == 0
+        self._partitioned, self._reports_part = bool(job.parts), job.reports_part(context.comm.rank)
         self._sent = context.run.step  # the step whose state the driver has
+        self._skipped = context.run.skipped  # the total of all ranks at that step
         self._logs: list[dict[str, Any]] = []
         self._logged = time.monotonic()
 
     def step_end(self, run: Run, logs: Logs) -> None:
-        if self._first:
+        if self._is_root:
             self._logs.append({"run": run.counters(), "logs": dict(logs)})
             if time.monotonic() - self._logged >= LOG_S:
                 self._flush()
@@ -170,38 +186,48 @@ class _Reporter(Callback):
     def epoch_end(self, run: Run, record: Logs) -> None:
         self._send_state(MessageKind.EPOCH, run.epoch_metrics, {"record": run.history[-1]})
 
-    def last(self, loop: Loop) -> None:
-        """Sends the state in which the loop has ended, unless the driver has it, and this rank's profile."""
+    def finish(self, loop: Loop) -> None:
+        """Send the final state if the driver does not have it yet, followed by this rank's profile."""
         if loop.run.step_in_epoch:
             self._send_state(MessageKind.STATE, self._steps.totals(loop.run.epoch_metrics), {})
         profile = None if loop.profile is None else loop.profile.to_dict()
         self._link.send(MessageKind.END, {"profile": profile})
 
     def _send_state(self, kind: MessageKind, metrics: Array, data: dict[str, Any]) -> None:
-        """Sends the state from rank 0, and waits for the driver's answer. All ranks call it together.
+        """Send the training state from rank 0 and wait for the driver's reply. All ranks call this together.
 
-        Where each holds a part of the model, that goes straight to the driver. Of large tables the driver gets the rows
-        that have changed since the last state, if these are known.
+        Model partitions go directly to the driver. Sparse embedding tables are reduced to their changed rows, if known.
         """
         run, params = self._context.run, self._steps.parameters()
         self._sent = run.step
+        self._sum_skips()
         rows = self._steps.changed_rows()
         optimizer, mode = dict(self._steps.optimizer_state()), dict(self._steps.mode_state(rows))
         state = replace(run, params=params, opt_state=optimizer, strategy_state=mode, epoch_metrics=metrics).state()
         if run.marks is not None:
             run.marks.clear()
-        held = {name: a for name, a in state.arrays.items() if self._divided and name.startswith(("params", "opt/"))}
-        if self._divided:
+        partition = {
+            name: a for name, a in state.arrays.items() if self._partitioned and name.startswith(("params", "opt/"))
+        }
+        if self._partitioned:
             own = {f"strategy/{BY_RANK}{name}": a for name, a in self._steps.part_state().items()}
-            self._link.send(MessageKind.PART, {}, own | (held if self._reports_part else {}))
-        if not self._first:
+            self._link.send(MessageKind.PART, {}, own | (partition if self._reports_part else {}))
+        if not self._is_root:
             return
         self._flush()
-        rest = {name: a for name, a in state.arrays.items() if name not in held}
+        rest = {name: a for name, a in state.arrays.items() if name not in partition}
         if rows is not None:
             rest = {**rows.take(rest), ROWS: rows.rows}
         self._link.send(kind, {**data, **state.values}, rest)
-        self._obey(self._link.receive().data)
+        self._apply_reply(self._link.receive().data)
+
+    def _sum_skips(self) -> None:
+        """Set `run.skipped` to the number of non-finite updates that all ranks together have skipped."""
+        run = self._context.run
+        if self._context.task.training.on_nonfinite == "skip":
+            skips = np.array([run.skipped - self._skipped if self._steps.counts_own_skips() else 0], np.float64)
+            self._steps.allreduce(skips)
+            run.skipped = self._skipped = self._skipped + int(skips[0])
 
     def _flush(self) -> None:
         if self._logs:
@@ -210,14 +236,14 @@ class _Reporter(Callback):
 
     def _poll(self) -> None:
         if (message := self._link.poll()) is not None:
-            self._obey(message.data)
+            self._apply_reply(message.data)
 
-    def _obey(self, data: Mapping[str, Any]) -> None:
+    def _apply_reply(self, data: Mapping[str, Any]) -> None:
         self._context.stop_request = data.get("stop") or self._context.stop_request
 
 
-def _report(link: Link, size: int, error: BaseException) -> None:
-    """Reports to the driver why this rank fails, if it can still be reached."""
+def _report_failure(link: Link, size: int, error: BaseException) -> None:
+    """Report this rank's exception to the driver, if the driver is still reachable."""
     try:
         link.send(MessageKind.FAILED, RankFailure.of(error, size).to_dict())
     except Exception as e:

@@ -1,8 +1,7 @@
-"""Steps of workers that do not wait for one another: a queue assigns the minibatches of an epoch to free workers.
+"""Asynchronous training steps, with a work queue that assigns minibatches to idle workers.
 
-With P workers and S steps an epoch is S P local minibatches, however they are spread: a worker that is three times as
-fast makes three times as many. All ranks wait for each other at the end of an epoch, and where a checkpoint is due. A
-worker group counts as one worker.
+With P workers and S steps, an epoch has S * P local minibatches, and faster workers take more of them. Ranks
+synchronize only at the end of an epoch and at checkpoints. A worker group counts as one worker.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ TAG = 0
 
 
 class Assignment(IntEnum):
-    """The queue's answer: take a minibatch (an observer: others have), there are none left, or the fit is to stop."""
+    """The queue's answer to a request for work. For a rank that does not train, TRAIN reports progress."""
 
     TRAIN = 0
     NONE_LEFT = 1
@@ -46,11 +45,11 @@ class Reply(NamedTuple):
 
 
 def serve_queue(t: Transport) -> None:
-    """Serve the ranks 0..P-1 of P + 1, whose last is the queue, until all have left.
+    """Run the work queue as the last rank of `t` until all other ranks have left.
 
-    A rank asks with (limit, stop request, need): up to how many minibatches may be assigned, the same for all at a
-    time, and whether the driver asks for an end. After that no more are assigned, and all ranks learn of the same
-    number. An observer gives a need: it takes none, and is answered once so many are assigned, or no more will be.
+    A request is (limit, stop request, need). `limit` caps the total number of assigned minibatches, and is negative
+    when a rank leaves. After a stop request nothing more is assigned, so all ranks see the same total. A rank that does
+    not train sets `need`, and is answered once that many minibatches are assigned or no more will be.
     """
     present, assigned, stopping, waiting = list(range(t.rank)), 0, False, dict[int, tuple[int, int]]()
     request = np.empty(3, np.int64)
@@ -64,12 +63,12 @@ def serve_queue(t: Transport) -> None:
             continue
         stopping = stopping or bool(stop_request)
         waiting[rank] = limit, need
-        for asker, (end, enough) in list(waiting.items()):
+        for client, (end, enough) in list(waiting.items()):
             answer = Assignment.NONE_LEFT if assigned >= end else Assignment.STOP if stopping else Assignment.TRAIN
             if answer is not Assignment.TRAIN or assigned >= enough:
                 assigned += answer is Assignment.TRAIN and not enough
-                t.isend(asker, TAG, np.array([answer, assigned]))
-                del waiting[asker]
+                t.isend(client, TAG, np.array([answer, assigned]))
+                del waiting[client]
         present = [
             *present[present.index(rank) + 1 :],
             *present[: present.index(rank) + 1],
@@ -86,12 +85,12 @@ class Service:
         self._thread.start()
 
     def check(self) -> None:
-        """Raise what ended the service, if that was a failure of its own."""
+        """Re-raise the service thread's exception, unless it was a communication error."""
         if self._error is not None and not isinstance(self._error, CommError):
             raise self._error
 
     def close(self) -> None:
-        """Wait until the others have left; where communication has failed, that is at once."""
+        """Wait until all clients have left or communication has failed."""
         self._thread.join()
 
     def _run(self) -> None:
@@ -104,10 +103,10 @@ class Service:
 
 
 class AsyncSteps(WorkerSteps):
-    """`update` is one local step; the epoch has come as far as minibatches have been assigned, divided by P.
+    """Base class for asynchronous steps. The global step is the number of assigned minibatches divided by P.
 
-    A worker goes through the minibatches of its own shard in their order, epoch after epoch, at its own pace. The
-    leader of a worker group asks the queue, and broadcasts the answer.
+    Each worker iterates over its own shard at its own pace. In a worker group, the leader asks the queue and broadcasts
+    the answer.
     """
 
     def __init__(self, context: WorkerContext, group: WorkerGroup | None = None) -> None:
@@ -120,35 +119,35 @@ class AsyncSteps(WorkerSteps):
         ranks = (*group.clients, size)
         self._queue = Subgroup(comm, ranks) if group.is_client else comm
         self._service = Service(serve_queue, Subgroup(own[0], ranks), "queue") if own else None
-        self._base = self._made = context.run.step
+        self._base = self._local_step = context.run.step
 
     @abstractmethod
     def update(self, epoch: int, index: int) -> tuple[Part, StepSums]:
-        """Train on this worker's rows of minibatch `index` of `epoch`; run.step may change as it likes."""
+        """Run one local update on this worker's rows of minibatch `index` of `epoch`. It may change run.step."""
 
     def idle(self) -> StepSums:
-        """The figures of a step in which this rank has trained on nothing."""
+        """Return the statistics of a step in which this rank did not train."""
         return StepSums(0.0, 0.0, 0, learning_rate(self.context.task, self.context.run), 0.0)
 
     def step(self, epoch: int, index: int) -> Step:
         context, run = self.context, self.context.run
-        boundary, at = self._boundary(index), run.step
+        boundary, previous_step = self._next_sync_step(index), run.step
         started = time.perf_counter()
-        assignment, assigned = self._ask(boundary)
+        assignment, assigned = self._request_work(boundary)
         context.spent_s["exposed"] += time.perf_counter() - started
         reached = self._base + assigned // self.group.count
         if assignment is Assignment.TRAIN and self.group.trains:
-            part, sums = self.update(*divmod(self._made, context.task.steps_per_epoch))
-            self._made += 1
+            part, sums = self.update(*divmod(self._local_step, context.task.steps_per_epoch))
+            self._local_step += 1
             reached = min(reached, boundary - 1)
         else:
             part, sums = Part(np.empty(0), np.zeros_like(run.epoch_metrics)), self.idle()
             if assignment is Assignment.STOP:
                 run.stop(context.stop_request or "the driver asked for it")
         run.step = reached
-        made = reached - at
-        rows = sum(context.task.rows_of(index + i) for i in range(made))
-        return Step(sums._replace(rows=rows), part.metrics, part.profile, made)
+        advanced = reached - previous_step
+        rows = sum(context.task.rows_of(index + i) for i in range(advanced))
+        return Step(sums._replace(rows=rows), part.metrics, part.profile, advanced)
 
     def close(self, error: BaseException | None = None) -> None:
         if error is not None:
@@ -160,7 +159,7 @@ class AsyncSteps(WorkerSteps):
         if self._service is not None:
             self._service.close()
 
-    def _ask(self, boundary: int) -> Reply:
+    def _request_work(self, boundary: int) -> Reply:
         group, answer = self.group, np.empty(2, np.int64)
         if group.is_client:
             queue, limit = self._queue.size - 1, (boundary - self._base) * group.count
@@ -171,8 +170,8 @@ class AsyncSteps(WorkerSteps):
         assignment, assigned = answer.tolist()
         return Reply(Assignment(assignment), assigned)
 
-    def _boundary(self, index: int) -> int:
-        """The step at which all ranks next wait for each other: the end of the epoch, or a checkpoint before it."""
+    def _next_sync_step(self, index: int) -> int:
+        """Return the step of the next synchronization: the end of the epoch or an earlier checkpoint."""
         step, every = self.context.run.step, self.context.every_steps
         end = step - index + self.context.task.steps_per_epoch
         return end if every is None else min(end, (step // every + 1) * every)

@@ -10,8 +10,8 @@ import pytest
 from pyspark.sql import SparkSession
 
 from sparkdl.backends.spark.connect import values as spark_connect_values
-from sparkdl.backends.spark.connect.backend import _add, _compute, _is_here, bytes_of
-from sparkdl.backends.spark.connect.values import ConnectValue, received, sent, share_by_connect
+from sparkdl.backends.spark.connect.backend import _add, _compute, _is_here, parse_size
+from sparkdl.backends.spark.connect.values import ConnectValue, decode_values, encode_value, share_by_connect
 from sparkdl.data import Handle
 from sparkdl.data.spark.handles import NOWHERE, handle_row
 
@@ -20,8 +20,8 @@ from sparkdl.data.spark.handles import NOWHERE, handle_row
 def test_values_come_back_from_rows_in_any_order(monkeypatch: pytest.MonkeyPatch, row_bytes: int) -> None:
     monkeypatch.setattr(spark_connect_values, "ROW_BYTES", row_bytes)
     values = {source: np.arange(source * 5.0) for source in (3, 0, 12)}
-    rows = [row for source, value in values.items() for row in sent(1, source, value)]
-    found = list(received(reversed(rows)))
+    rows = [row for source, value in values.items() for row in encode_value(1, source, value)]
+    found = list(decode_values(reversed(rows)))
     assert [source for source, _ in found] == [0, 3, 12]
     assert all(np.array_equal(value, values[source]) for source, value in found)
     assert (len(rows) > 3) == (row_bytes == 7)
@@ -39,7 +39,7 @@ def test_a_tree_adds_in_the_order_of_the_shards(fan_in: int) -> None:
         nodes = {row["node"][0].as_py() for row in rows}
         grouped = [[row for row in rows if row["node"][0].as_py() == node] for node in sorted(nodes, reverse=True)]
         rows = [row for group in grouped for row in _add(operator.add, fan_in, iter(group))]
-    assert functools.reduce(operator.add, (value for _, value in received(rows))) == "0 1 2 3 4 5 6 7 8 "
+    assert functools.reduce(operator.add, (value for _, value in decode_values(rows))) == "0 1 2 3 4 5 6 7 8 "
 
 
 def test_small_values_travel_with_the_code() -> None:
@@ -55,9 +55,9 @@ def test_small_values_travel_with_the_code() -> None:
 
 
 def test_sizes_as_spark_has_them() -> None:
-    assert [bytes_of(size) for size in ("0", "512m", "1g", "2 KB", "3b")] == [0, 512 << 20, 1 << 30, 2048, 3]
+    assert [parse_size(size) for size in ("0", "512m", "1g", "2 KB", "3b")] == [0, 512 << 20, 1 << 30, 2048, 3]
     with pytest.raises(ValueError, match="'much' is no size"):
-        bytes_of("much")
+        parse_size("much")
 
 
 def test_addresses_of_this_machine() -> None:

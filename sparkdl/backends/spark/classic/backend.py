@@ -1,24 +1,29 @@
-"""A classic Spark session as the backend: values go out as broadcasts, and jobs over an RDD return their sum."""
+"""The backend for classic Spark sessions, built on broadcasts and RDDs."""
 
 from __future__ import annotations
 
 import functools
 import math
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from typing import Any, TypeVar
 
 from pyspark import RDD
 from pyspark.sql import SparkSession
 
 from sparkdl.backends.base import Member, Shards, Slots
+from sparkdl.backends.spark.allocation import describe_slots, is_dynamic
 from sparkdl.backends.spark.base import AnySparkBackend
 from sparkdl.backends.spark.broadcast import SharedValue, share
-from sparkdl.backends.spark.classic.barrier import SparkPeers
 from sparkdl.backends.spark.classic.jobs import Jobs
+from sparkdl.backends.spark.classic.peers import SparkPeers
+from sparkdl.backends.spark.peers import RankTask, fingerprint
 from sparkdl.data import Handle
 from sparkdl.data.spark.errors import SPARK_ENDED
 from sparkdl.data.spark.handles import HandleRdd
 from sparkdl.data.spark.materialize import SparkShards
+from sparkdl.data.spark.session import count_slots
 
 __all__ = ["SparkBackend", "tree_sum"]
 
@@ -26,7 +31,7 @@ T = TypeVar("T")
 
 
 class SparkBackend(AnySparkBackend):
-    """Jobs over the persisted RDD of shard handles of a fit."""
+    """Run jobs over the persisted RDD of a fit's shard handles."""
 
     def __init__(self, spark: SparkSession) -> None:
         super().__init__(spark)
@@ -34,7 +39,7 @@ class SparkBackend(AnySparkBackend):
 
     @property
     def max_result_bytes(self) -> int | None:
-        """`spark.driver.maxResultSize` in bytes; None where it is 0, which means no limit."""
+        """`spark.driver.maxResultSize` in bytes, or None if unlimited."""
         jvm: Any = self._context._jvm
         text = self._context.getConf().get("spark.driver.maxResultSize", "1g")
         return int(jvm.org.apache.spark.network.util.JavaUtils.byteStringAsBytes(text)) or None
@@ -63,31 +68,58 @@ class SparkBackend(AnySparkBackend):
 
     @property
     def driver_host(self) -> str:
-        """`spark.driver.host`, which executors reach in any case."""
-        return self._context.getConf().get("spark.driver.host", "127.0.0.1") or "127.0.0.1"
+        """`spark.driver.host`, without the brackets of an IPv6 address."""
+        return (self._context.getConf().get("spark.driver.host") or "127.0.0.1").strip("[]")
 
     def slots(self) -> Slots:
-        """Returns how many tasks can run at once under the default resource profile."""
-        context: Any = self._context._jsc.sc()  # no public way to this figure, which the scheduler's own check uses
-        count = context.maxNumConcurrentTasks(context.resourceProfileManager().defaultResourceProfile())
-        dynamic = str(self._context.getConf().get("spark.dynamicAllocation.enabled", "false")).lower() == "true"
-        return Slots(int(count), dynamic, "host" if str(self._context.master).startswith("local") else "cluster")
+        """Return the task slots under the default resource profile."""
+        return describe_slots(count_slots(self._context), self._context.getConf().get)
 
     def slots_meanwhile(self) -> int | None:
         return self.slots().tasks
 
     def run_peers(self, shards: Shards, fn: Callable[[Member], None]) -> SparkPeers:
-        """As `Backend.run_peers`, in one barrier stage."""
+        """Start one rank per shard in a single stage.
+
+        If the ranks cannot all run where their shards are, each task rewrites its shard from the shuffle files.
+        """
         assert isinstance(shards, SparkShards)
         assert isinstance(shards.kept, HandleRdd)
-        return SparkPeers(self._context, shards.kept.rdd, fn, self.driver_host)
+        rdd, writes_shards = shards.kept.rdd, False
+        if not self._context._jsc.sc().isLocal():
+            if None in self._locate(rdd):  # an idle executor was released
+                self.heal(shards, missing=False)
+            writes_shards = self._missed_shard or self._is_crowded(rdd)
+        if writes_shards:
+            shards.kept.renew()
+        barrier = not is_dynamic(self._context.getConf().get)
+        task = RankTask(fn, self.driver_host, tuple(map(fingerprint, shards.handles)), barrier)
+        return SparkPeers(rdd, task, writes_shards)
+
+    def _locate(self, rdd: RDD[Handle]) -> Counter[str | None]:
+        """Count the cached shard handles by executor id, with None for lost handles."""
+        jvm: Any = self._context._jvm
+        with suppress(*SPARK_ENDED):  # internal API; without it, a misplaced shard only costs a restart
+            master, block_id = (
+                self._context._jsc.sc().env().blockManager().master(),
+                jvm.org.apache.spark.storage.RDDBlockId,
+            )
+            locations = (master.getLocations(block_id(rdd.id(), i)) for i in range(rdd.getNumPartitions()))
+            return Counter(None if copies.isEmpty() else copies.head().executorId() for copies in locations)
+        return Counter()
+
+    def _is_crowded(self, rdd: RDD[Handle]) -> bool:
+        """Return whether an executor holds more shards than it has slots, as happens when it started first."""
+        with suppress(*SPARK_ENDED):
+            store, counts = self._context._jsc.sc().statusStore(), self._locate(rdd)
+            return any(name is None or count > store.executorSummary(name).maxTasks() for name, count in counts.items())
+        return False
 
 
 def tree_sum(values: RDD[T], plus: Callable[[T, T], T], depth: int) -> T:
-    """Returns the sum of an RDD with one value in each partition, through depth - 1 shuffles and the driver.
+    """Reduce an RDD with one value per partition, through depth - 1 shuffles and then the driver.
 
-    Unlike in `RDD.treeAggregate`, every node adds its inputs in the order of their partitions, not of their arrival.
-    The same input therefore gives the same bits.
+    Unlike `RDD.treeAggregate`, each node adds its inputs in partition order, which makes the result deterministic.
     """
     count = values.getNumPartitions()
     fan_in = max(2, math.ceil(count ** (1 / depth)))

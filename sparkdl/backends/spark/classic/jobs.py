@@ -1,4 +1,4 @@
-"""The Spark jobs of a thread in a classic session: how far they are, where they run, and how they are cancelled."""
+"""Monitor and cancel the Spark jobs of one thread in a classic session."""
 
 from __future__ import annotations
 
@@ -14,25 +14,17 @@ from py4j.protocol import Py4JError
 from pyspark import SparkContext
 from typing_extensions import Self
 
-__all__ = ["Jobs", "RunningTask", "add_tag"]
+from sparkdl.data.spark.session import add_tag
+
+__all__ = ["Jobs", "RunningTask"]
 
 log = logging.getLogger(__name__)
 
-LINGER_S = 15.0  # for a cancelled task to end: Spark gives its process 2 s, and the machine may be busy
-
-
-def add_tag(context: SparkContext, tag: str) -> None:
-    """Tags the jobs that this thread starts from now on, and none of other threads.
-
-    Threads of CrossValidator have one set of properties in common, tags among them, until one gets its own.
-    """
-    scala: Any = context._jsc.sc()
-    scala.setLocalProperties(scala.getLocalProperties().clone())
-    context.addJobTag(tag)
+LINGER_S = 15.0  # time for a cancelled task to exit: Spark gives its process 2 s, and the machine may be busy
 
 
 class RunningTask(NamedTuple):
-    """Where a task runs. Its str() is for messages."""
+    """The location of a running task, printable in messages."""
 
     worker: int
     host: str
@@ -43,9 +35,9 @@ class RunningTask(NamedTuple):
 
 
 class Jobs:
-    """The Spark jobs that this thread starts while the context is open. Its methods may be called from other threads.
+    """A tracker for the Spark jobs that this thread starts while the context is open.
 
-    Errors: Py4JError or OSError where the JVM has ended.
+    Other threads may call its methods. They raise Py4JError or OSError if the JVM has exited.
     """
 
     def __init__(self, context: SparkContext) -> None:
@@ -61,33 +53,32 @@ class Jobs:
             self._context.removeJobTag(self._tag)
 
     def cancel(self) -> None:
-        """Cancels the jobs and their tasks; does not wait until they have ended."""
+        """Cancel the jobs without waiting for their tasks to exit."""
         self._context.cancelJobsWithTag(self._tag)
 
     def counts(self) -> tuple[int, int]:
-        """Returns how many tasks are running, and how many have ended."""
+        """Return the numbers of running and finished tasks."""
         stages = [stage for _, stage in self.stages()]
         ended = sum(stage.numCompletedTasks() + stage.numFailedTasks() for stage in stages)
         return sum(stage.numActiveTasks() for stage in stages), ended
 
     def running(self) -> list[RunningTask]:
-        """Returns the tasks that are running."""
+        """Return the locations of the running tasks."""
         jvm: Any = self._context._jvm
         store: Any = self._context._jsc.sc().statusStore()  # there is no public way to learn where tasks run
-        status = jvm.java.util.List.of(jvm.org.apache.spark.status.api.v1.TaskStatus.RUNNING)
-        found = []
+        status = jvm.java.util.Collections.singletonList(jvm.org.apache.spark.status.api.v1.TaskStatus.RUNNING)
+        running = []
         for stage, info in self.stages():
             attempt, count = store.lastStageAttempt(stage).attemptId(), info.numTasks()
             tasks = store.taskList(stage, attempt, 0, count, jvm.scala.Option.empty(), True, status)
             each = (tasks.apply(i) for i in range(tasks.length()))
-            found += [RunningTask(task.index(), task.host(), task.executorId()) for task in each]
-        return found
+            running += [RunningTask(task.index(), task.host(), task.executorId()) for task in each]
+        return running
 
     def clear(self) -> None:
-        """Waits until the tasks of cancelled jobs have ended, and replaces executors that do not end theirs.
+        """Wait for cancelled tasks to exit, and replace the executors on which they do not.
 
-        Such an executor is frozen. Spark replaces it too, but only after missing its heartbeat for two minutes, during
-        which its slots are taken and the application cannot end.
+        Spark would replace a hung executor only after two minutes without heartbeats, blocking its slots meanwhile.
         """
         deadline = time.monotonic() + LINGER_S
         while (left := self.running()) and time.monotonic() < deadline:
@@ -98,11 +89,11 @@ class Jobs:
             scheduler.killAndReplaceExecutor(executor)
 
     def stages(self) -> Iterator[tuple[int, Any]]:
-        """Yields each stage's number, and what Spark tells of it."""
+        """Yield the id and the JVM's SparkStageInfo of each stage."""
         tracker: Any = self._context._jsc.sc().statusTracker()
         for job in tracker.getJobIdsForTag(self._tag):
             info = tracker.getJobInfo(job)
             for stage in info.get().stageIds() if info.isDefined() else ():
-                found = tracker.getStageInfo(stage)
-                if found.isDefined():
-                    yield stage, found.get()
+                stage_info = tracker.getStageInfo(stage)
+                if stage_info.isDefined():
+                    yield stage, stage_info.get()

@@ -1,7 +1,6 @@
-"""A session of Spark Connect as the backend: jobs over a DataFrame of handles, from a client without a JVM.
+"""The backend for Spark Connect, built on DataFrames because the client has no JVM.
 
-What the client does not see of the cluster is found out by small jobs. The workers of modes that communicate directly
-connect with this process, as with the driver of a classic session.
+Small probe jobs discover the cluster's properties. Ranks connect to the client process as they would to a driver.
 """
 
 from __future__ import annotations
@@ -21,10 +20,12 @@ from pyspark.sql import SparkSession
 from pyspark.sql.types import BooleanType, StructField, StructType
 
 from sparkdl.backends.base import Member, Shards, Slots
+from sparkdl.backends.spark.allocation import describe_slots, is_dynamic
 from sparkdl.backends.spark.base import AnySparkBackend
-from sparkdl.backends.spark.connect.jobs import ConnectJobs, ConnectPeers, run_task
-from sparkdl.backends.spark.connect.values import VALUES, ConnectValue, received, sent, share_by_connect
+from sparkdl.backends.spark.connect.jobs import ConnectJobs, ConnectPeers
+from sparkdl.backends.spark.connect.values import VALUES, ConnectValue, decode_values, encode_value, share_by_connect
 from sparkdl.backends.spark.errors import is_missing_shard, own_error
+from sparkdl.backends.spark.peers import RankTask, fingerprint
 from sparkdl.comm import TransportOptions
 from sparkdl.comm.transport.addresses import listen, local_address
 from sparkdl.data import Handle
@@ -33,110 +34,107 @@ from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS
 from sparkdl.data.spark.handles import HandleFrame, handles_in
 from sparkdl.data.spark.materialize import SparkShards
 from sparkdl.errors import InvalidValueError
+from sparkdl.versions import check_connect
 
-__all__ = ["ConnectBackend", "bytes_of"]
+__all__ = ["ConnectBackend", "parse_size"]
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-# Of values that travel with the code of one job. The server holds a dozen copies of it for a while: at the default
-# 1 GiB of memory, 50 MB end it.
+# Limit on the values embedded in one job's closure. The server temporarily holds about a dozen copies, so 50 MB would
+# exhaust its default 1 GiB heap.
 ENCLOSED_BYTES = 4 << 20
-LEFT_BYTES = 2 << 30  # that a fit may leave with the server before somebody is told
+LEFT_BYTES = 2 << 30  # warn once a fit has uploaded this many bytes of artifacts
 PROBE_ROWS = 1 << 14  # more than a cluster has slots
-PROBED = 512  # tasks that try to reach this process: they tell enough, and no more can wait in line
-REACH_S = 5.0  # for an executor to connect with this process
+PROBED = 512  # maximum number of connection probes, which must fit in the listen backlog
+REACH_S = 5.0  # timeout of a connection probe
 REACHED = StructType([StructField("reached", BooleanType())])
 UNITS = "bkmgtp"  # each 1024 of the one before
 
 
 class ConnectBackend(AnySparkBackend):
-    """Jobs over the persisted DataFrame of shard handles of a fit."""
+    """Run jobs over the checkpointed DataFrame of a fit's shard handles."""
 
     def __init__(self, spark: SparkSession) -> None:
+        check_connect()
         super().__init__(spark)
         self._enclosed: list[ConnectValue[Any]] = []
-        self._left = 0  # bytes with the server until the session ends
+        self._uploaded_bytes = 0  # the server keeps artifacts until the session ends
 
     @property
     def max_result_bytes(self) -> int | None:
-        """`spark.driver.maxResultSize` of the server in bytes; None where it is 0, which means no limit."""
-        return bytes_of(self._spark.conf.get("spark.driver.maxResultSize", "1g") or "1g") or None
+        """The server's `spark.driver.maxResultSize` in bytes, or None if unlimited."""
+        return parse_size(self._spark.conf.get("spark.driver.maxResultSize", "1g") or "1g") or None
 
     def shared(self, value: T) -> ConnectValue[T]:
         self._enclosed = [shared for shared in self._enclosed if shared.enclosed]  # a job may refer to all of them
         room = ENCLOSED_BYTES - sum(shared.enclosed for shared in self._enclosed)
-        found = share_by_connect(self._spark, value, room)
-        self._enclosed.append(found)
-        if self._left < LEFT_BYTES <= self._left + found.left:
+        reference = share_by_connect(self._spark, value, room)
+        self._enclosed.append(reference)
+        if self._uploaded_bytes < LEFT_BYTES <= self._uploaded_bytes + reference.left:
             log.warning(
-                "the Spark Connect server keeps %.0f MB of this fit's updates until the session ends, and goes on so. "
-                "Train a large network by allreduce, where executors reach this process, or by spark-submit.",
-                (self._left + found.left) / 1e6,
+                "This fit has uploaded %.0f MB of weights, which the Spark Connect server keeps until the session "
+                "ends. Train large networks with allreduce or through spark-submit.",
+                (self._uploaded_bytes + reference.left) / 1e6,
             )
-        self._left += found.left
-        return found
+        self._uploaded_bytes += reference.left
+        return reference
 
     def thread_jobs(self) -> ConnectJobs:
         return ConnectJobs(self._spark)
 
     def sum_of(self, shards: SparkShards, fn: Callable[[Handle], T], plus: Callable[[T, T], T], depth: int) -> T:
-        """The same tree as in a classic session, hence the same bits."""
+        """Run one tree aggregation job, in the same reduction order as a classic session."""
         assert isinstance(shards.kept, HandleFrame)
         count = len(shards.handles)
         fan_in = max(2, math.ceil(count ** (1 / depth)))
-        values = shards.kept.frame.mapInArrow(partial(_compute, fn, fan_in), VALUES)
+        values = shards.kept.frame.mapInArrow(partial(_compute_leaves, fn, fan_in), VALUES)
         while count > fan_in:
             count = math.ceil(count / fan_in)
-            values = repartition_by_id(values, count, "node").mapInArrow(partial(_add, plus, fan_in), VALUES)
-        found: list[T] = [value for _, value in received(values.toArrow().to_batches())]
-        return functools.reduce(plus, found)
+            values = repartition_by_id(values, count, "node").mapInArrow(partial(_sum_node, plus, fan_in), VALUES)
+        sums: list[T] = [value for _, value in decode_values(values.toArrow().to_batches())]
+        return functools.reduce(plus, sums)
 
     def run_tasks(self, fn: Callable[[int], T], count: int, description: str = "") -> list[T]:
-        results = self._spark.range(0, count, 1, count).mapInArrow(partial(_results, fn), VALUES)
-        return [value for _, value in received(results.toArrow().to_batches())]
+        results = self._spark.range(0, count, 1, count).mapInArrow(partial(_run_indexed, fn), VALUES)
+        return [value for _, value in decode_values(results.toArrow().to_batches())]
 
     @property
     def is_running(self) -> bool:
         try:
-            return bool(self._spark.conf.get("spark.master", "unknown"))  # which only the server can tell
+            return bool(self._spark.conf.get("spark.master", "unknown"))  # a round trip to the server
         except SPARK_ENDED:
             return False
 
     @cached_property
     def driver_host(self) -> str:
-        """An address of this machine that leads to the executors, as far as can be told from here.
-
-        Where the server runs on this machine, executors reach it as they reach the server.
-        """
+        """The address of this machine that executors are most likely to reach."""
         server = str(self._spark.client.host).strip("[]")
-        told = str(self._spark.conf.get("spark.driver.host", None) or server)
-        if _is_here(server) and _is_here(told):
-            return told
+        configured = str(self._spark.conf.get("spark.driver.host", None) or server).strip("[]")
+        if _is_local_host(server) and _is_local_host(configured):
+            return configured
         try:
-            return local_address(TransportOptions(route_to=told if _is_here(server) else server))
+            return local_address(TransportOptions(route_to=configured if _is_local_host(server) else server))
         except OSError:  # a name that only the cluster knows, behind a forwarded port
             return local_address(TransportOptions())
 
     def slots(self) -> Slots:
-        """Returns how many tasks can run at once, by a job of one task a core. Each tries to reach this process too."""
+        """Count the task slots with a probe job, whose tasks also test the connection to this process."""
         conf = self._spark.conf
         host = self.driver_host
         with listen(TransportOptions(route_to=host)) as listener:
             address = host, int(listener.getsockname()[1])
-            tried = self._spark.range(PROBE_ROWS).mapInArrow(partial(_reach, address), REACHED).toArrow()
+            probes = self._spark.range(PROBE_ROWS).mapInArrow(partial(_probe_connection, address), REACHED).toArrow()
         cpus = int(conf.get("spark.task.cpus", "1") or 1)
-        dynamic = str(conf.get("spark.dynamicAllocation.enabled", "false")).lower() == "true"
-        local = str(conf.get("spark.master", "")).startswith("local")
-        unreached = "" if all(tried["reached"].to_pylist()) else host
-        return Slots(max(1, tried.num_rows // cpus), dynamic, "host" if local else "cluster", unreached)
+        unreached = "" if all(probes["reached"].to_pylist()) else host
+        return describe_slots(max(1, probes.num_rows // cpus), conf.get)._replace(unreached=unreached)
 
     def slots_meanwhile(self) -> None:
-        """The job that would tell waits for a slot."""
+        """Return None, because the probe job would wait for the slots that the ranks hold."""
 
     def run_peers(self, shards: Shards, fn: Callable[[Member], None]) -> ConnectPeers:
-        """As `Backend.run_peers`, in one barrier stage."""
+        """Start one rank per shard in a single stage, after rebuilding any lost shards."""
         assert isinstance(shards, SparkShards)
         assert isinstance(shards.kept, HandleFrame)
         jobs = self.thread_jobs()
@@ -147,19 +145,23 @@ class ConnectBackend(AnySparkBackend):
             if not is_missing_shard(e):
                 raise own_error(e) from e
             self.heal(shards, missing=True)
-        return ConnectPeers(self._spark, shards.kept.frame, partial(run_task, fn, self.driver_host), jobs.reported)
+        barrier = not is_dynamic(self._spark.conf.get)
+        task = RankTask(fn, self.driver_host, tuple(map(fingerprint, shards.handles)), barrier)
+        writes_shards = self._missed_shard and not barrier
+        frame = shards.kept.written if writes_shards else shards.kept.frame
+        return ConnectPeers(frame, task, writes_shards, jobs.reported)
 
 
-def bytes_of(size: str) -> int:
-    """The bytes of a size as Spark's settings have it, such as "1g" or "512 MB"."""
+def parse_size(size: str) -> int:
+    """Parse a Spark size such as "1g" or "512 MB" into bytes."""
     match = re.fullmatch(rf"\s*(\d+)\s*([{UNITS}]?)b?\s*", size.lower())
     if match is None:
-        raise InvalidValueError(f"{size!r} is no size such as 512m or 1g.")
+        raise InvalidValueError(f"A Spark memory size must look like '512m' or '1g'; got {size!r}.")
     return int(match[1]) << 10 * UNITS.index(match[2] or "b")
 
 
-def _is_here(host: str) -> bool:
-    """Whether the name or address is one of this machine."""
+def _is_local_host(host: str) -> bool:
+    """Return whether a host name or address belongs to this machine."""
     try:
         family, *_, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
         with socket.socket(family, socket.SOCK_STREAM) as sock:
@@ -169,9 +171,9 @@ def _is_here(host: str) -> bool:
     return True
 
 
-def _reach(address: tuple[str, int], batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _probe_connection(address: tuple[str, int], batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     for _ in batches:
-        pass  # a task that leaves input unread costs its worker
+        pass  # exhaust the input, or Spark will not reuse this Python worker
     context, reached = TaskContext.get(), True
     assert context is not None
     if context.partitionId() < PROBED:
@@ -182,21 +184,23 @@ def _reach(address: tuple[str, int], batches: Iterator[pa.RecordBatch]) -> Itera
     yield pa.RecordBatch.from_arrays([pa.array([reached])], ["reached"])
 
 
-def _results(fn: Callable[[int], T], batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _run_indexed(fn: Callable[[int], T], batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     for batch in batches:
         for i in batch.column(0).to_pylist():
-            yield from sent(0, i, fn(i))
+            yield from encode_value(0, i, fn(i))
 
 
-def _compute(fn: Callable[[Handle], T], fan_in: int, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    """The value of each shard, for the node of the tree that adds it up."""
+def _compute_leaves(
+    fn: Callable[[Handle], T], fan_in: int, batches: Iterator[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
+    """Apply `fn` to each shard, and address the result to the shard's parent node in the tree."""
     for handle in handles_in(batches):
-        yield from sent(handle.part // fan_in, handle.part, fn(handle))
+        yield from encode_value(handle.part // fan_in, handle.part, fn(handle))
 
 
-def _add(plus: Callable[[T, T], T], fan_in: int, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    """The sum of what has come to one node, for the node above it."""
-    items = list(received(batches))
+def _sum_node(plus: Callable[[T, T], T], fan_in: int, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """Sum the inputs of one tree node, and address the result to its parent."""
+    items = list(decode_values(batches))
     if items:
         node = items[0][0] // fan_in
-        yield from sent(node // fan_in, node, functools.reduce(plus, (value for _, value in items)))
+        yield from encode_value(node // fan_in, node, functools.reduce(plus, (value for _, value in items)))

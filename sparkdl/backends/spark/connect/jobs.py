@@ -1,4 +1,4 @@
-"""Jobs by Spark Connect: followed by what its server reports of them, and cancelled by a tag."""
+"""Monitor Spark Connect jobs through progress reports, and cancel them by tag."""
 
 from __future__ import annotations
 
@@ -7,43 +7,43 @@ import sys
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from types import TracebackType
 from typing import Any
 
 import pyarrow as pa
+from pyspark import TaskContext
 from pyspark.sql import DataFrame, SparkSession
 from typing_extensions import Self
 
-from sparkdl.backends.base import Member
-from sparkdl.backends.spark.barrier_task import PeerJob, run_member
-from sparkdl.backends.spark.watchdog import BLOCKED
+from sparkdl.backends.errors import InsufficientSlotsError
+from sparkdl.backends.spark.connect.values import VALUES, decode_values, encode_value
+from sparkdl.backends.spark.peers import PeerJob, RankTask
+from sparkdl.backends.spark.watchdog import BLOCKED, SCALE_UP_S
 from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS
-from sparkdl.data.spark.handles import HANDLES, handles_in
+from sparkdl.data.spark.handles import handles_in
 from sparkdl.errors import TrainingError
+from sparkdl.versions import add_note
 
-__all__ = ["ConnectJobs", "ConnectPeers", "run_task"]
-
-Task = Callable[[Iterator[pa.RecordBatch]], Iterator[pa.RecordBatch]]
+__all__ = ["ConnectJobs", "ConnectPeers"]
 
 log = logging.getLogger(__name__)
 
-NO_SLOTS = (
-    "the workers could not start together: they need as many task slots as there are workers, all at the same time. "
-    'Lower training.workers, add executors, or train with strategy = "tree_aggregate".'
-)
+NO_SLOTS = "The workers did not all get a task slot at the same time"
 
-TAG, CALLBACKS = "sparkdl-", "sparkdl-callbacks-"  # what tags begin with
+TAG, CALLBACKS = "sparkdl-", "sparkdl-callbacks-"  # job tag prefixes
 POLL_S = 1.0
-START_S = 120.0  # for all workers to get their slots at the same time
+START_S = 120.0  # time for a barrier stage to get all of its slots
 WAIT_S = 30.0  # a job of a callback with a free slot has started by then
 
 
 class ConnectJobs:
-    """The jobs that a thread starts while the context is open; see `ThreadJobs`.
+    """A `ThreadJobs` tracker for Spark Connect.
 
-    reported: whether the server tells how far jobs are, as it may be set not to.
+    Attributes:
+        reported: Whether the server has sent progress reports, which can be disabled.
     """
 
     def __init__(self, spark: SparkSession, prefix: str = TAG) -> None:
@@ -63,7 +63,7 @@ class ConnectJobs:
         self.unfollow()
 
     def unfollow(self) -> None:
-        """Counts no more. Unlike leaving the context, any thread may ask for it."""
+        """Stop receiving progress reports. Any thread may call this."""
         self._spark.removeProgressHandler(self._progress)  # type: ignore[arg-type]
 
     def counts(self) -> tuple[int, int]:
@@ -73,11 +73,11 @@ class ConnectJobs:
         return ()
 
     def expect(self) -> None:
-        """Counts the time from now on as idle, until a task runs."""
+        """Start the idle timer, which runs until a task starts."""
         self._idle_since = time.monotonic()
 
     def idle_s(self) -> float:
-        """Returns for how long there has been a job that has no running task; 0 where there is none."""
+        """Return the seconds for which a pending job has had no running task, or 0 if no job is pending."""
         since = self._idle_since
         return 0.0 if since is None else time.monotonic() - since
 
@@ -86,10 +86,10 @@ class ConnectJobs:
             self._spark.interruptTag(self._tag)
 
     def clear(self) -> None:
-        """Left to Spark, which replaces a frozen executor after two minutes."""
+        """Do nothing: a client cannot replace hung executors, and Spark does so after two minutes."""
 
     def _progress(self, stages: Any, inflight_tasks: int, operation_id: str | None, done: bool) -> None:
-        """Called in the thread that waits for the job, whenever the server has news of it."""
+        """Record a progress report. PySpark calls this in the thread that waits for the job."""
         if threading.get_ident() != self._thread:
             return
         self.reported = self.reported or bool(stages)
@@ -101,58 +101,59 @@ class ConnectJobs:
 
 
 class ConnectPeers(PeerJob):
-    """A barrier job over the DataFrame of handles.
+    """A job of ranks over the DataFrame of shard handles.
 
-    It ends with an error where the workers do not get their slots within START_S, as far as the server has `reported`
-    on jobs before. Of the jobs that callbacks start meanwhile, one that waits for a slot is cancelled.
+    If the server reports progress, a barrier stage that gets no slots within `START_S` fails, and a callback's job that
+    gets no slot is cancelled.
     """
 
-    def __init__(self, spark: SparkSession, frame: DataFrame, task: Task, reported: bool) -> None:
-        super().__init__()
+    def __init__(self, frame: DataFrame, task: RankTask, writes_shards: bool, reported: bool) -> None:
+        super().__init__(task, writes_shards)
+        spark = frame.sparkSession
         for tag in [tag for tag in spark.getTags() if tag.startswith(CALLBACKS)]:
             spark.removeTag(tag)  # of an earlier fit
         self._jobs, self._callbacks = ConnectJobs(spark), ConnectJobs(spark, CALLBACKS).__enter__()
-        self._job = frame.mapInArrow(task, HANDLES, barrier=True)
+        self._job = frame.mapInArrow(partial(_run_task, task), VALUES, barrier=task.barrier)
         self._reported = reported
-        self._over, self._late, self._blocked = threading.Event(), False, False
+        self._late = self._blocked = False
         self.start()
         threading.Thread(target=self._watch, name="sparkdl-blocked-jobs", daemon=True).start()
 
-    def cancel(self) -> None:
-        error = sys.exception()  # where a callback has failed, it is why the workers are cancelled
+    def count_tasks(self) -> tuple[int, int]:
+        return self._jobs.counts()
+
+    def cancel_job(self) -> None:
+        error = sys.exc_info()[1]  # the exception of the failed callback, if that is why the job is cancelled
         if self._blocked and error is not None:
             self._blocked = False
-            error.add_note(f"The job of a callback was cancelled, {BLOCKED}.")
+            add_note(error, f"A callback's Spark job was cancelled {BLOCKED}.")
         self._jobs.cancel()
 
-    def run_job(self) -> None:
+    def run_job(self) -> list[TrainingError]:
         try:
             with self._jobs:
                 if self._reported:
                     self._jobs.expect()
-                self._job.toArrow()
+                return [error for _, error in decode_values(self._job.toArrow().to_batches())]
         except SPARK_ERRORS as e:
             if self._late:
-                raise TrainingError(NO_SLOTS) from e
+                raise InsufficientSlotsError(NO_SLOTS) from e
             raise
-        finally:
-            self._over.set()
-            self._callbacks.unfollow()
 
     def _watch(self) -> None:
-        while not self._over.wait(POLL_S):
-            if self._jobs.idle_s() >= START_S:
+        while not self._finished.wait(POLL_S):
+            if self._barrier and self._jobs.idle_s() >= START_S:
                 self._late = True
                 self.cancel()
-            elif self._callbacks.idle_s() >= WAIT_S:
+            elif self._callbacks.idle_s() >= WAIT_S + (0.0 if self._barrier else SCALE_UP_S):
                 self._blocked = True
-                log.warning("cancelling a job of a callback, %s", BLOCKED)
+                log.warning("cancelling a callback's Spark job %s", BLOCKED)
                 self._callbacks.cancel()
+        self._callbacks.unfollow()
 
 
-def run_task(
-    fn: Callable[[Member], None], driver_host: str, batches: Iterator[pa.RecordBatch]
-) -> Iterator[pa.RecordBatch]:
-    """Runs fn as the rank of this task."""
-    run_member(fn, driver_host, handles_in(batches))
-    return iter(())
+def _run_task(task: RankTask, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    for error in task(handles_in(batches)):
+        context = TaskContext.get()
+        assert context is not None
+        yield from encode_value(0, context.partitionId(), error)

@@ -1,4 +1,4 @@
-"""Python values by Spark Connect: to the tasks with the code or as files, and back in the rows of a DataFrame."""
+"""Transfer Python values over Spark Connect: to tasks in closures or artifacts, and back in DataFrame rows."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from pyspark import cloudpickle
 from pyspark.sql import SparkSession
 from pyspark.sql.types import BinaryType, IntegerType, StructField, StructType
 
-__all__ = ["VALUES", "ConnectValue", "received", "sent", "share_by_connect"]
+__all__ = ["VALUES", "ConnectValue", "decode_values", "encode_value", "share_by_connect"]
 
 T = TypeVar("T")
 
-SMALL = 256 << 10  # bytes that may be sent again with every request that concerns a DataFrame
+SMALL = 256 << 10  # limit for embedded values, which are resent with every request about a DataFrame
 ROW_BYTES = 4 << 20  # Connect limits messages, and its server needs several times the memory of a row
-# node: who is to have the value. source: whose it is. place: of these bytes among the value's.
+# node: receiving tree node. source: sender. place: index of this chunk within the value.
 VALUES = StructType(
     [
         StructField("node", IntegerType()),
@@ -34,10 +34,13 @@ VALUES = StructType(
 
 
 class ConnectValue(Generic[T]):
-    """A reference to a value that tasks can read: its pickled bytes, or the name of a file that holds them.
+    """A reference to a shared value: either its pickled bytes or the name of an artifact.
 
-    kept: whether a worker process keeps the value for its later tasks. enclosed: how many bytes pickle with the
-    reference. left: how many the session keeps until it ends, since Spark Connect removes no file before.
+    Args:
+        kept: Whether worker processes cache the value for later tasks.
+        data: Pickled value, or None if it is in an artifact.
+        name: File name of the artifact.
+        left: Size of the artifact, which the server keeps until the session ends.
     """
 
     def __init__(self, kept: bool, data: bytes | None, name: str = "", left: int = 0) -> None:
@@ -45,30 +48,31 @@ class ConnectValue(Generic[T]):
 
     @property
     def enclosed(self) -> int:
+        """The number of bytes that are embedded in this reference."""
         return len(self._data or b"")
 
     @property
     def value(self) -> T:
-        """The value, on a worker."""
-        read: Any = _in_file if self._data is None else _unpickled
-        found: T = (read if self._kept else read.__wrapped__)(self._name if self._data is None else self._data)
-        return found
+        """The shared value, as read on a worker."""
+        read: Any = _load_artifact if self._data is None else _load_bytes
+        result: T = (read if self._kept else read.__wrapped__)(self._name if self._data is None else self._data)
+        return result
 
     def read_once(self) -> T:
-        """The value, on a worker, whose process does not keep it."""
-        read: Any = _in_file if self._data is None else _unpickled
-        found: T = read.__wrapped__(self._name if self._data is None else self._data)
-        return found
+        """Return the value without caching it in the worker process."""
+        read: Any = _load_artifact if self._data is None else _load_bytes
+        result: T = read.__wrapped__(self._name if self._data is None else self._data)
+        return result
 
     def destroy(self) -> None:
-        """Forgets the bytes."""
+        """Release the embedded bytes. Artifacts cannot be deleted."""
         self._data = None
 
 
 def share_by_connect(spark: SparkSession, value: T, most: int = SMALL) -> ConnectValue[T]:
-    """Makes a value available to the tasks of a session. most: bytes that may travel with the code."""
+    """Share a value with tasks, embedded in the closure up to `most` bytes and as an artifact above that."""
     data: bytes = cloudpickle.dumps(value)  # type: ignore[no-untyped-call]
-    kept = not isinstance(value, np.ndarray)  # those are read once, and may be large
+    kept = not isinstance(value, np.ndarray)  # arrays are read once, and may be large
     if len(data) <= most:
         return ConnectValue(kept, data)
     with tempfile.TemporaryDirectory() as folder:
@@ -79,32 +83,32 @@ def share_by_connect(spark: SparkSession, value: T, most: int = SMALL) -> Connec
     return ConnectValue(kept, None, os.path.basename(path), len(data))
 
 
-def sent(node: int, source: int, value: Any) -> Iterator[pa.RecordBatch]:
-    """Yields a value as rows of VALUES."""
+def encode_value(node: int, source: int, value: Any) -> Iterator[pa.RecordBatch]:
+    """Pickle a value and yield it in chunks, as rows of the `VALUES` schema."""
     data = memoryview(cloudpickle.dumps(value))  # type: ignore[no-untyped-call]
     for place, start in enumerate(range(0, len(data), ROW_BYTES)):
         numbers = [pa.array([number], pa.int32()) for number in (node, source, place)]
         yield pa.RecordBatch.from_arrays([*numbers, pa.array([data[start : start + ROW_BYTES]])], VALUES.names)
 
 
-def received(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, Any]]:
-    """Yields (source, value) from rows of VALUES, in the order of the sources."""
-    found: dict[int, dict[int, pa.Buffer]] = {}
+def decode_values(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, Any]]:
+    """Reassemble rows of the `VALUES` schema and yield (source, value), ordered by source."""
+    chunks_by_source: dict[int, dict[int, pa.Buffer]] = {}
     for batch in batches:
         _, sources, places, chunks = batch.columns
         for source, place, chunk in zip(sources.to_pylist(), places.to_pylist(), chunks, strict=True):
-            found.setdefault(source, {})[place] = chunk.as_buffer()
-    for source in sorted(found):
-        chunks = found.pop(source)
+            chunks_by_source.setdefault(source, {})[place] = chunk.as_buffer()
+    for source in sorted(chunks_by_source):
+        chunks = chunks_by_source.pop(source)
         yield source, pickle.loads(b"".join(chunks[place] for place in sorted(chunks)))
 
 
-_unpickled = functools.lru_cache(maxsize=4)(pickle.loads)
+_load_bytes = functools.lru_cache(maxsize=4)(pickle.loads)
 
 
 @functools.lru_cache(maxsize=4)
-def _in_file(name: str) -> Any:
-    from pyspark import SparkFiles  # which a client of Spark Connect alone lacks
+def _load_artifact(name: str) -> Any:
+    from pyspark import SparkFiles  # absent from the Connect-only client package
 
     with open(SparkFiles.get(name), "rb") as f:
         return pickle.load(f)

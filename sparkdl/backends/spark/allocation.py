@@ -1,0 +1,48 @@
+"""Derive the task slots that a fit can expect from Spark's allocation settings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Literal
+
+from sparkdl.backends.base import Slots
+
+__all__ = ["describe_slots", "is_dynamic"]
+
+GetSetting = Callable[[str, str], str | None]
+
+DEFAULT_EXECUTORS = 2  # Spark's own default on YARN and Kubernetes
+INITIAL_EXECUTORS = ("dynamicAllocation.initialExecutors", "dynamicAllocation.minExecutors", "executor.instances")
+
+
+def is_dynamic(get: GetSetting) -> bool:
+    """Return whether dynamic allocation is in effect. Spark ignores the setting in local mode."""
+    local = str(get("spark.master", "")).partition("[")[0] == "local"
+    return not local and str(get("spark.dynamicAllocation.enabled", "false")).strip().lower() == "true"
+
+
+def describe_slots(current: int, get: GetSetting) -> Slots:
+    """Describe a cluster that has `current` task slots now.
+
+    Under dynamic allocation, the default worker count is the slots of the current executors, of the configured initial
+    executors or of two executors, whichever is most. `maxExecutors` only caps it, because sites often set that far
+    above what a queue will grant.
+    """
+    master = str(get("spark.master", ""))
+    within: Literal["host", "cluster"] = "host" if master.startswith("local") else "cluster"
+    if not is_dynamic(get):
+        return Slots(current, within=within)
+
+    def read(key: str) -> int:
+        return int(get(f"spark.{key}", "0") or 0)
+
+    task_cpus = int(get("spark.task.cpus", "1") or 1)
+    per_executor = max(1, read("executor.cores") // task_cpus)
+    standalone = master.startswith(("spark://", "local-cluster"))
+    limits = [read("cores.max") // task_cpus] if standalone else []
+    if read("executor.cores") or not standalone:  # by default, a standalone executor takes all cores of its host
+        limits.append(read("dynamicAllocation.maxExecutors") * per_executor)
+    limit = min((max(count, current) for count in limits if count), default=None)
+    executors = max(DEFAULT_EXECUTORS, *map(read, INITIAL_EXECUTORS))
+    default = max(current, min(executors, read("dynamicAllocation.maxExecutors") or executors) * per_executor)
+    return Slots(current, True, within, default=min(default, limit or default), limit=limit)

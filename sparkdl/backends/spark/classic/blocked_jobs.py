@@ -1,0 +1,78 @@
+"""Cancel Spark jobs of callbacks that can never start because the workers of the fit hold every task slot."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+import uuid
+from collections.abc import Iterable
+from contextlib import suppress
+from weakref import WeakSet
+
+from py4j.protocol import Py4JError
+from pyspark import SparkContext
+
+from sparkdl.backends.spark.classic.jobs import Jobs
+from sparkdl.backends.spark.watchdog import BLOCKED, SCALE_UP_S
+from sparkdl.data.spark.session import add_tag
+
+__all__ = ["BlockedJobs"]
+
+log = logging.getLogger(__name__)
+
+TAG = "sparkdl-callbacks-"
+POLL_S = 1.0
+WAIT_S = 10.0  # a job with a free slot has started by then
+
+
+_watching: WeakSet[BlockedJobs] = WeakSet()  # one per running fit, kept alive by its thread
+
+
+class BlockedJobs:
+    """Watch the Spark jobs that callbacks start on this thread, until `over` is set.
+
+    A job that gets no slot for `WAIT_S` is cancelled if it is deadlocked: the only running tasks are `workers` of fits
+    that are themselves waiting for a callback. With `dynamic` allocation, it also gets time for a new executor.
+    """
+
+    def __init__(self, context: SparkContext, workers: Jobs, over: threading.Event, *, dynamic: bool = False) -> None:
+        self._context, self._workers, self._tag = context, workers, f"{TAG}{uuid.uuid4().hex}"
+        add_tag(context, self._tag)
+        for tag in context.getJobTags():
+            if tag.startswith(TAG) and tag != self._tag:  # of an earlier fit
+                context.removeJobTag(tag)
+        self._over, self._wait_s = over, WAIT_S + (SCALE_UP_S if dynamic else 0.0)
+        _watching.add(self)
+        threading.Thread(target=self._watch, name="sparkdl-blocked-jobs", daemon=True).start()
+
+    def _watch(self) -> None:
+        since: float | None = None
+        with suppress(Py4JError, OSError):  # the JVM has ended, and all jobs with it
+            while not self._over.wait(POLL_S):
+                if not self._is_deadlocked():
+                    since = None
+                elif since is None:
+                    since = time.monotonic()
+                elif time.monotonic() - since >= self._wait_s:
+                    log.warning("cancelling a callback's Spark job %s", BLOCKED)
+                    self._context._jsc.sc().cancelJobsWithTag(self._tag, BLOCKED)
+                    since = None
+
+    def _is_deadlocked(self) -> bool:
+        """Return whether a callback's job is pending and only workers waiting for callbacks hold slots."""
+        if not self._has_jobs():
+            return False
+        tracker = self._context.statusTracker()
+        waiting = (fit for fit in tuple(_watching) if fit._has_jobs())
+        workers = {stage for fit in waiting for stage, _ in fit._workers.stages()}
+        active = [tracker.getStageInfo(stage) for stage in tracker.getActiveStageIds()]
+        return {stage.stageId for stage in active if stage is not None and stage.numActiveTasks} <= workers
+
+    def _has_jobs(self) -> bool:
+        return bool(self._get_active_stages(self._context._jsc.sc().statusTracker().getJobIdsForTag(self._tag)))
+
+    def _get_active_stages(self, jobs: Iterable[int]) -> set[int]:
+        """Return the stage ids of the given jobs that are still running."""
+        infos = [self._context.statusTracker().getJobInfo(job) for job in jobs]
+        return {stage for job in infos if job is not None and job.status == "RUNNING" for stage in job.stageIds}

@@ -1,0 +1,54 @@
+"""Run the ranks of a fit in a classic Spark session."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from pyspark import RDD, InheritableThread
+
+from sparkdl.backends.spark.classic.blocked_jobs import BlockedJobs
+from sparkdl.backends.spark.classic.jobs import Jobs
+from sparkdl.backends.spark.peers import PeerJob, RankTask
+from sparkdl.data import Handle
+from sparkdl.data.spark.errors import SPARK_ENDED
+from sparkdl.errors import TrainingError
+
+__all__ = ["SparkPeers"]
+
+
+class SparkPeers(PeerJob):
+    """A job of ranks over the RDD of shard handles."""
+
+    def __init__(self, rdd: RDD[Handle], task: RankTask, writes_shards: bool) -> None:
+        super().__init__(task, writes_shards, InheritableThread)
+        self._context, self._jobs, self._size = rdd.context, Jobs(rdd.context), len(task.fingerprints)
+        self._job = rdd.barrier().mapPartitions(task) if task.barrier else rdd.mapPartitions(task)
+        self.start()
+        # After start(), so that the job of the ranks does not inherit the tag for callback jobs.
+        BlockedJobs(self._context, self._jobs, self._finished, dynamic=not task.barrier)
+
+    def running(self) -> bool:
+        return self.count_tasks()[0] >= self._size
+
+    def count_tasks(self) -> tuple[int, int]:
+        with suppress(*SPARK_ENDED):
+            if stages := dict(self._jobs.stages()):
+                ranks = stages[max(stages)]
+                active, finished = self._jobs.counts()  # includes earlier stages that recompute lost shuffle files
+                return min(self._size, active + ranks.numCompletedTasks()), finished
+        return 0, 0
+
+    def cancel_job(self) -> None:
+        with suppress(*SPARK_ENDED):
+            self._jobs.cancel()
+
+    def run_job(self) -> list[TrainingError]:
+        try:
+            self._context.setJobDescription("sparkdl: training")
+            self._context.setInterruptOnCancel(True)
+            with self._jobs:
+                return self._job.collect()
+        finally:
+            if self._cancelled:
+                with suppress(*SPARK_ENDED):
+                    self._jobs.clear()

@@ -1,0 +1,196 @@
+"""Run the ranks of a fit as the concurrent tasks of one Spark stage.
+
+Fixed executors use a barrier stage. Spark rejects those under dynamic allocation, so the ranks then run in an ordinary
+stage and wait for each other at the coordinator. The guarantees of a barrier stage are replaced as follows:
+
+- All tasks start or none: the `Supervisor` cancels a partial start after `network.start_timeout_s`.
+- Two jobs never hold half of the slots each: the fits of one driver start one at a time.
+- No task runs twice: the coordinator accepts one connection per rank, and any other attempt stands by.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from functools import cached_property
+
+from pyspark import TaskContext
+
+from sparkdl.backends.base import Endpoint, GroupId, Member, StartProgress
+from sparkdl.backends.errors import DriverUnreachableError
+from sparkdl.backends.rendezvous import connect_member
+from sparkdl.backends.spark.errors import own_error
+from sparkdl.comm import AllGather, Transport, TransportOptions
+from sparkdl.data import Handle
+from sparkdl.errors import TrainingError
+
+__all__ = ["PeerJob", "RankTask", "fingerprint"]
+
+STANDBY_S = 7 * 24 * 3600.0  # upper bound only: Spark kills a duplicate attempt as soon as its job ends
+
+_turn = threading.Condition()  # guards the two sets below
+_starting: set[PeerJob] = set()  # at most one ordinary stage that is still collecting its slots
+_training: set[PeerJob] = set()
+
+
+def fingerprint(handle: Handle) -> tuple[int, ...]:
+    """Return the row counts and checksums of a shard, which do not depend on where it was written."""
+    return handle.train.rows, handle.train.checksum, handle.valid.rows, handle.valid.checksum
+
+
+@dataclass(frozen=True)
+class RankTask:
+    """The function that each task of the stage runs.
+
+    Attributes:
+        fn: Code of one rank.
+        driver_host: Address at which executors reach the driver.
+        fingerprints: Expected `fingerprint` of each rank's shard.
+        barrier: Whether the stage is a barrier stage.
+    """
+
+    fn: Callable[[Member], None]
+    driver_host: str
+    fingerprints: tuple[tuple[int, ...], ...]
+    barrier: bool
+
+    def __call__(self, handles: Iterable[Handle]) -> Iterator[TrainingError]:
+        """Run the rank. In an ordinary stage, yield its error instead of raising, so that Spark does not retry it."""
+        context = TaskContext.get()
+        assert context is not None
+        try:
+            self.fn(_SparkMember(self, context.partitionId(), handles))
+        except DriverUnreachableError as error:
+            if self.barrier:
+                raise
+            if context.attemptNumber():
+                # Another attempt holds this rank. Returning would make Spark kill it; raising could fail the job.
+                time.sleep(STANDBY_S)
+                raise
+            yield error
+        except Exception as error:
+            if self.barrier:
+                raise
+            yield TrainingError(f"rank {context.partitionId()} failed: {type(error).__name__}: {error}")
+
+
+class PeerJob(ABC):
+    """A Spark job of ranks, run in a background thread. Implements `ScheduledPeers`.
+
+    The tasks run over the persisted shard handles, whose cached blocks place each task next to its shard. With
+    `writes_shards`, each task instead writes its shard first, wherever it got a slot.
+    """
+
+    def __init__(self, task: RankTask, writes_shards: bool, thread: type[threading.Thread] = threading.Thread) -> None:
+        self._barrier, self._writes_shards = task.barrier, writes_shards
+        self._error: Exception | None = None
+        self._cancelled = self._submitted = False
+        self._owner = threading.get_ident()
+        self._finished = threading.Event()
+        self._thread = thread(target=self._run, name="sparkdl-peers")
+        self._thread.daemon = True
+
+    @abstractmethod
+    def run_job(self) -> list[TrainingError]:
+        """Run the Spark job to completion and return the errors that its tasks yielded."""
+
+    @abstractmethod
+    def cancel_job(self) -> None:
+        """Ask Spark to cancel the job."""
+
+    @abstractmethod
+    def count_tasks(self) -> tuple[int, int]:
+        """Return the number of ranks that have got a slot, and the number of finished tasks in all stages."""
+
+    def start(self) -> None:
+        """Start the job without waiting for it."""
+        self._thread.start()
+
+    def start_progress(self) -> StartProgress | None:
+        if self._barrier and not self._writes_shards:
+            return None
+        started, finished = self.count_tasks()
+        queued = not started if self._barrier else not self._submitted
+        return StartProgress(started, finished, queued, self._writes_shards)
+
+    def mark_connected(self) -> None:
+        with _turn:
+            if self in _starting:
+                _starting.remove(self)
+                _training.add(self)
+                _turn.notify_all()
+
+    def has_competitor(self) -> bool:
+        with _turn:  # a fit that was started by a callback would wait forever for the fit that called it
+            return any(job._owner != self._owner for job in _training)
+
+    def running(self) -> bool:
+        return False
+
+    def done(self) -> bool:
+        return not self._thread.is_alive()
+
+    def wait(self) -> None:
+        self._thread.join()
+        if self._error is not None:
+            error = own_error(self._error)
+            raise error from (error.__cause__ if error is self._error else self._error)
+
+    def cancel(self) -> None:
+        with _turn:
+            self._cancelled = True
+            _turn.notify_all()
+        self.cancel_job()
+
+    def _run(self) -> None:
+        try:
+            if not self._barrier:
+                self._wait_for_turn()
+            self._submitted = True
+            self._error = max(self.run_job(), key=lambda e: isinstance(e, DriverUnreachableError), default=None)
+        except Exception as error:
+            self._error = error
+        finally:
+            self._finished.set()
+            with _turn:
+                _starting.discard(self)
+                _training.discard(self)
+                _turn.notify_all()
+
+    def _wait_for_turn(self) -> None:
+        """Wait until no other fit is starting. That fit's start timeout bounds the wait."""
+        with _turn:
+            _turn.wait_for(lambda: self._cancelled or not _starting)
+            if self._cancelled:
+                raise TrainingError("The fit was cancelled before its workers started.")
+            _starting.add(self)
+
+
+@dataclass(frozen=True)
+class _SparkMember:
+    task: RankTask
+    rank: int
+    handles: Iterable[Handle]
+
+    @property
+    def size(self) -> int:
+        return len(self.task.fingerprints)
+
+    @cached_property
+    def handle(self) -> Handle:
+        (handle,) = self.handles  # exhaust the input, or Spark will not reuse this Python worker
+        assert handle.part == self.rank, (handle.part, self.rank)
+        if fingerprint(handle) != self.task.fingerprints[self.rank]:
+            raise TrainingError(
+                f"Shard {self.rank} had to be rebuilt, but the source data has changed since the fit began. Train on "
+                "a snapshot or on a deterministic query."
+            )
+        return handle
+
+    def connect(
+        self, group: GroupId, options: TransportOptions, allgather: AllGather, endpoint: Endpoint | None = None
+    ) -> Transport:
+        return connect_member(self, group, options, allgather, endpoint, self.task.driver_host)
