@@ -42,7 +42,7 @@ def train(strategy: Strategy, backend: ProcessBackend, batch_size: int) -> tuple
         training=sparkdl.Training(epochs=3, batch_size=batch_size, dashboard=False),
         strategy=strategy,
         workers=4,
-        master=backend,
+        backend=backend,
     )
     return sum(model.history["seconds"]), 100 * model.evaluate(TEST)["accuracy"]
 

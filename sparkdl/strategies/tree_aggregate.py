@@ -128,7 +128,7 @@ class _TreeSteps(Steps):
             fn = functools.partial(_compute_gradient, self.task, params, epoch, index)
             plus = Part.plus if loop.task.tables is None else functools.partial(_add_sparse, self.task)
             part = self.backend.tree_aggregate(self.shards, fn, plus, self.depth, self.pace).total()
-        loop.run.note_job(part.usage, time.perf_counter() - started)
+        loop.run.note_job(part.usage, time.perf_counter() - started, kernels=part.kernels)
         with loop.span("update"):
             working = _working_set(loop.task, part)
             if working is None:

@@ -23,7 +23,6 @@ from sparkdl.optim import SGD, Adam
 from sparkdl.strategies import Gossip, Hogwild, ParameterServer, TreeAggregate
 from sparkdl.train import Callback, Run, Training
 from tests.catalogue import FREE, StrategyCase
-from tests.support.ranks import SOON_S
 from tests.support.reference import blobs, lasting_threads, mlp
 
 pytestmark = pytest.mark.long
@@ -105,12 +104,13 @@ def test_mid_epoch_stop_leaves_a_consistent_state(case: StrategyCase, tmp_path: 
 
 @pytest.mark.parametrize("case", CASES)
 def test_exception_on_one_rank_stops_all_ranks(case: StrategyCase) -> None:
-    """Also where the others would have had work for long."""
+    """The other ranks stop even though most of the epoch remains."""
     layer = Fails(ValueError("the layer says no"), after=7)
-    net, started = nn.Sequential((Slow(0.05), layer, *mlp().layers)), time.monotonic()
+    counts: dict[int, int] = {}
+    net = nn.Sequential((Slow(0.05, counts=counts), layer, *mlp().layers))
     with pytest.raises(TrainingError, match=r"rank \d \(host .* failed: ValueError: the layer says no"):
         train(blobs(16_000), case.strategy, net=net)
-    assert time.monotonic() - started < SOON_S
+    assert sum(counts.values()) < 1000  # one worker's share of an epoch
 
 
 @pytest.mark.parametrize("case", CASES)

@@ -104,7 +104,7 @@ class RoundSteps(Steps):
             state = {"run": run.counters(), "schedule": run.schedule_state}
             fn = functools.partial(_run_measured_round, self._task, params, slots, state, epoch, index, count)
             part = self._backend.tree_aggregate(self._shards, fn, Part.plus, self._depth, self._pace)
-        run.note_job(part.usage, time.perf_counter() - started)
+        run.note_job(part.usage, time.perf_counter() - started, kernels=part.kernels)
         with loop.span("update"):
             sums = self._average(_RoundVector.over(loop.task.model.layout, self._slots, part.vec), count)
         return Step(sums, part.metrics, part.profile, updates=count)

@@ -168,7 +168,7 @@ class _DriverSteps(Steps):
     def _reduce(self, params: Array) -> Part:
         started = time.perf_counter()
         part = self._aggregate(_compute_shard_gradient, params, self._pace)
-        self._run.note_job(part.usage, time.perf_counter() - started)
+        self._run.note_job(part.usage, time.perf_counter() - started, kernels=part.kernels)
         return part
 
     def _aggregate(self, compute: Callable[..., Part], params: Array, pace: Pace) -> Part:

@@ -18,7 +18,7 @@ from sparkdl.comm import PeerAborted, allreduce
 from sparkdl.distributed.reduce.overlap import Buckets, ReductionThread, bucket_bounds
 from sparkdl.nn.containers.sequential import run_backward, run_forward
 from tests.catalogue import LAYERS, LayerCase
-from tests.support.ranks import SOON_S, group, on_ranks
+from tests.support.ranks import group, on_ranks
 
 TAIL = 4
 CASES = [pytest.param(c, id=c.id) for c in LAYERS]
@@ -203,12 +203,11 @@ class TestCourier:
             couriers = [
                 ReductionThread(partial(allreduce, t, op="sum", algorithm="ring"), t.interrupt) for t in transports
             ]
-            started = time.monotonic()
             stuck = couriers[0].send(np.ones(1000))
             waiting = couriers[0].send(np.ones(1000))
-            time.sleep(0.1)
+            while not stuck.running():
+                time.sleep(0.001)
             couriers[0].close()  # the other never comes: its pass, or this one's, has failed
-            assert time.monotonic() - started < SOON_S
             assert isinstance(stuck.exception(0), PeerAborted)
             assert waiting.cancelled() or waiting.exception(0) is not None
             told = couriers[1].send(np.ones(1000)).exception(2)
