@@ -33,7 +33,7 @@ def executed(path: Path, folder: Path, env: dict[str, str], more: str = "") -> A
             cell.outputs = [output for output in cell.outputs if output.get("name") != "stderr"]
             for output in cell.outputs:
                 if "text" in output:  # nobody answers at that address any more
-                    output.text = re.sub(r"^live page: .*\n", "", output.text, flags=re.MULTILINE)
+                    output.text = re.sub(r"^dashboard: .*\n", "", output.text, flags=re.MULTILINE)
     return notebook
 
 

@@ -1,99 +1,58 @@
-"""python -m sparkdl COMMAND: what is asked around a training run."""
+"""The `sparkdl` command, also available as `python -m sparkdl`."""
 
 from __future__ import annotations
 
 import argparse
-import json
+import importlib
 import sys
-from collections.abc import Callable, Sequence
-from pathlib import Path
+from collections.abc import Sequence
 
-from sparkdl.cli.command import config_options, options, run_job, sizes
-from sparkdl.cli.doctor import add_doctor_command, diagnose
-from sparkdl.cli.planning import add_plan_command, plan_text
-from sparkdl.cli.registry import add_registry_commands, registry_text
-from sparkdl.cli.reporting import add_report_command, write_report
-from sparkdl.config import load
-from sparkdl.planner.scaling import scaling_rows, table
+from sparkdl import __version__
+from sparkdl._text import format_table, suggest
+from sparkdl.cli.commands import COMMANDS
 
-__all__ = ["main", "run_doctor", "run_plan", "run_registry", "run_report", "run_simulation", "sizes"]
+__all__ = ["main"]
 
-SIMULATE = """How fast configurations would train on clusters of these sizes, and how stale their updates would be.
+EXAMPLES = """examples:
+  sparkdl train --data train.csv --label income --output model
+  sparkdl predict model new.csv predictions.csv
 
-The strategy's own schedules are played, message by message, over the links and with the compute times that the section
-[simulate] supposes; compute_s = 0 measures the local step on this machine.
-"""
-
-
-def run_simulation(args: argparse.Namespace) -> int:
-    """Print a row for each configuration and number of workers; draw them if asked for."""
-    stems = [Path(conf).stem for conf in args.conf]
-    names = [stem if stems.count(stem) == 1 else conf for stem, conf in zip(stems, args.conf, strict=True)]
-    configs = [
-        load(conf, args.set, args.allow_code) for conf in args.conf
-    ]  # a mistake in the last shows before the first is played
-    rows = [
-        row for name, config in zip(names, configs, strict=True) for row in scaling_rows(name, config, args.workers)
-    ]
-    print(json.dumps([row._asdict() for row in rows], indent=1) if args.json else table(rows))
-    if args.plot is not None:
-        from sparkdl.planner.plot import plot
-
-        plot(rows, args.plot)
-        if not args.json:
-            print(f"plot: {args.plot}")
-    return 0
-
-
-def run_doctor(args: argparse.Namespace) -> int:
-    """Print what is found of the cluster; 1 if training cannot start there."""
-    text, code = diagnose(args)
-    print(text)
-    return code
-
-
-def run_plan(args: argparse.Namespace) -> int:
-    """Print which mode to train in, on how many workers."""
-    print(plan_text(args))
-    return 0
-
-
-def run_registry(args: argparse.Namespace) -> int:
-    """Print what a command about versions has to say."""
-    print(registry_text(args))
-    return 0
-
-
-def run_report(args: argparse.Namespace) -> int:
-    """Write a page about models, and print where it is."""
-    print(f"report: {write_report(args)}")
-    return 0
+Run `sparkdl COMMAND --help` for the options of a command."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the command that the arguments name; returns its exit code, as `run_job` says."""
-    parser = argparse.ArgumentParser("python -m sparkdl", description=(__doc__ or "").partition(": ")[2])
-    commands = parser.add_subparsers(metavar="COMMAND", required=True)
-    command = commands.add_parser(
-        "simulate",
-        help="how fast configurations would train on clusters of any size",
-        description=SIMULATE,
+    """Run a sparkdl command.
+
+    Args:
+        argv: Command name followed by its arguments. Defaults to `sys.argv[1:]`.
+
+    Returns:
+        The exit code: 0 on success, 2 for an invalid configuration, 3 for invalid data, 130 after Ctrl-C, otherwise 1.
+
+    Raises:
+        SystemExit: After printing the help, the version or a usage error.
+    """
+    argv = sys.argv[1:] if argv is None else argv
+    listing = format_table((("", *entry) for entry in COMMANDS.items()), align="<")
+    parser = argparse.ArgumentParser(
+        "sparkdl",
+        usage="%(prog)s COMMAND [ARGS ...]",
+        description=f"Train deep neural networks on Apache Spark.\n\ncommands:\n{listing}",
+        epilog=EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    command.add_argument("conf", nargs="+", help="the TOML files")
-    command.add_argument("--workers", type=sizes, default=sizes("1..512"), metavar="N,N,..", help="8,64,512 or 1..512")
-    config_options(command)
-    command.add_argument("--plot", metavar="FILE", help="draw throughput and efficiency: .png, .svg or .pdf")
-    command.add_argument("--json", action="store_true", help="print the rows as JSON")
-    options(command)
-    command.set_defaults(run=run_simulation)
-    add_doctor_command(commands).set_defaults(run=run_doctor)
-    add_plan_command(commands).set_defaults(run=run_plan)
-    add_registry_commands(commands).set_defaults(run=run_registry)
-    add_report_command(commands).set_defaults(run=run_report)
-    args = parser.parse_args(argv)
-    run: Callable[[argparse.Namespace], int] = args.run
-    return run_job(run, args)
+    parser.add_argument("command", metavar="COMMAND", help=argparse.SUPPRESS)
+    parser.add_argument("--version", action="version", version=f"sparkdl {__version__}")
+    if not argv:
+        parser.exit(2, parser.format_help())
+    name = parser.parse_args(argv[:1]).command
+    if name not in COMMANDS:
+        parser.error(f"unknown command {name!r}. {suggest(name, COMMANDS, noun='commands')}")
+
+    from sparkdl.cli.command import run_job  # imports PySpark, which --help and --version should not wait for
+
+    command = importlib.import_module(f"sparkdl.cli.commands.{name}")
+    return run_job(command.run, command.parse_args(argv[1:]))
 
 
 if __name__ == "__main__":

@@ -1,1 +1,1 @@
-"""What the jobs and `python -m sparkdl` share."""
+"""Implementation of the `sparkdl` command."""

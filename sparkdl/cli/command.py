@@ -1,117 +1,135 @@
-"""What the jobs share: one readable message and an exit code for every failure, and the session they run in."""
+"""Argument parsing, Spark session setup and error reporting shared by all commands."""
 
 from __future__ import annotations
 
 import argparse
 import importlib
 import logging
+import os
 import signal
 import sys
 import threading
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 from pyspark.sql import SparkSession
 
 from sparkdl.backends.spark.errors import own_error
-from sparkdl.data.spark.session import is_connect
+from sparkdl.cli.spark_install import find_conf_folder
+from sparkdl.credentials import redact, redact_text
+from sparkdl.data.spark.session import is_connect, use_own_python
 from sparkdl.errors import ConfigError, Interrupted, SparkdlError
 
 __all__ = [
     "INTERRUPT_CODE",
-    "config_options",
+    "add_config_options",
+    "add_mapping_option",
+    "add_master_option",
+    "add_model_options",
+    "add_reader_options",
+    "create_parser",
     "import_code",
-    "keys_and_values",
-    "model_options",
-    "names",
     "options",
-    "parser",
+    "parse_columns",
+    "quiet_jvm_environment",
     "run_job",
     "session",
     "sizes",
 ]
 
-MOST = 1 << 16  # workers
+MAX_WORKERS = 1 << 16
 INTERRUPT_CODE = Interrupted.exit_code
-AGAIN_S = 0.1  # from a signal that was lost to the next
+RESEND_DELAY_S = 0.1
 
 
-def parser(description: str) -> argparse.ArgumentParser:
-    """An argument parser with the options that every job has."""
-    found = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
-    options(found)
-    return found
+def create_parser(description: str | None, *, prog: str | None = None) -> argparse.ArgumentParser:
+    """Create an argument parser with the options that every command has."""
+    parser = argparse.ArgumentParser(
+        prog, description=description, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    options(parser)
+    return parser
 
 
-def options(found: argparse.ArgumentParser) -> None:
-    """Add the options that every job and command has."""
-    found.add_argument("--verbose", action="store_true", help="log in detail, and show errors with their traceback")
+def options(parser: argparse.ArgumentParser) -> None:
+    """Add the `--verbose` option."""
+    parser.add_argument("--verbose", action="store_true", help="show detailed logs and tracebacks")
 
 
-def config_options(found: argparse.ArgumentParser) -> None:
-    """Add the options of whatever reads configurations: `set` and `allow_code`, as `config.load` takes them."""
-    found.add_argument("--set", action="append", default=[], metavar="SECTION.KEY=VALUE", help="override a key")
-    found.add_argument(
+def add_master_option(parser: argparse.ArgumentParser) -> None:
+    """Add the `--master` option."""
+    parser.add_argument("--master", metavar="URL", help="Spark master (default: spark.master, or all local cores)")
+
+
+def add_config_options(parser: argparse.ArgumentParser) -> None:
+    """Add `--set` and `--allow-code` for commands that load a configuration."""
+    parser.add_argument(
+        "--set", action="append", default=[], metavar="SECTION.KEY=VALUE", help="override a configuration key"
+    )
+    add_model_options(parser)
+
+
+def add_model_options(parser: argparse.ArgumentParser) -> None:
+    """Add `--allow-code` for commands that build or load a model."""
+    parser.add_argument(
         "--allow-code",
         action="append",
         default=[],
         metavar="MODULE",
-        help="run the code of this module, where model.function names one of its functions",
+        help="allow importing this module for custom networks, layers or losses",
     )
 
 
-def keys_and_values(found: argparse.ArgumentParser, name: str, help: str) -> None:
-    """Add an option that may be given several times, each with a key and its value; together they are a dict."""
+def add_reader_options(parser: argparse.ArgumentParser) -> None:
+    """Add `--format` and `--option` for commands that read data files."""
+    parser.add_argument("--format", help="input format, such as csv or parquet (default: from the file extension)")
+    add_mapping_option(parser, "--option", "reader option, such as sep=';'")
 
-    class Add(argparse.Action):
+
+def add_mapping_option(parser: argparse.ArgumentParser, name: str, help: str) -> None:
+    """Add a repeatable KEY=VALUE option whose values are collected in a dict."""
+
+    class AddEntry(argparse.Action):
         def __call__(self, parser: Any, namespace: Any, text: Any, option: str | None = None) -> None:
             key, equals, value = text.partition("=")
             if not equals:
                 parser.error(f"{option} takes KEY=VALUE; got {text!r}")
+            redact(value, f"options.{key}")  # registers a credential, so that later messages mask it
             setattr(namespace, self.dest, {**getattr(namespace, self.dest), key: value})
 
-    found.add_argument(name, action=Add, default={}, metavar="KEY=VALUE", help=help)
+    parser.add_argument(name, action=AddEntry, default={}, metavar="KEY=VALUE", help=help)
 
 
-def names(text: str) -> tuple[str, ...]:
-    """Names of columns, separated by commas."""
+def parse_columns(text: str) -> tuple[str, ...]:
+    """Parse a comma-separated list of column names."""
     return tuple(name.strip() for name in text.split(","))
 
 
 def sizes(text: str) -> list[int]:
-    """Numbers of workers: "8,64,512", "8..4096" (doubling) and "4..16:4" (in steps of 4), ascending."""
-    found: set[int] = set()
+    """Parse worker counts such as "8,64", "8..4096" (doubling) or "4..16:4" (step 4) into a sorted list."""
+    counts: set[int] = set()
     try:
         for part in text.split(","):
             first, dots, rest = part.partition("..")
             last, colon, step = rest.partition(":")
             size, end = int(first), int(last) if dots else int(first)
-            if not 1 <= size <= end <= MOST or (colon and int(step) < 1):
+            if not 1 <= size <= end <= MAX_WORKERS or (colon and int(step) < 1):
                 raise ValueError
             while size <= end:
-                found.add(size)
+                counts.add(size)
                 size = size + int(step) if colon else 2 * size
     except ValueError:
         raise argparse.ArgumentTypeError(
-            f"takes numbers of workers from 1 to {MOST:,}: 8,64,512 or 8..4096 (doubling) or 4..16:4; got {text!r}"
+            f"takes numbers of workers from 1 to {MAX_WORKERS:,}: 8,64 or 8..4096 (doubling) or 4..16:4; got {text!r}"
         ) from None
-    return sorted(found)
-
-
-def model_options(found: argparse.ArgumentParser) -> None:
-    """Add the option of whatever loads models: `allow_code`, for `import_code`."""
-    found.add_argument(
-        "--allow-code",
-        action="append",
-        default=[],
-        metavar="MODULE",
-        help="import this module, which defines layers or losses of the model",
-    )
+    return sorted(counts)
 
 
 def import_code(modules: Sequence[str]) -> None:
-    """Import the modules that the command line allows. Errors: ConfigError naming one that cannot be imported."""
+    """Import the modules passed to `--allow-code`, raising ConfigError if one cannot be imported."""
     for name in modules:
         try:
             importlib.import_module(name)
@@ -122,14 +140,30 @@ def import_code(modules: Sequence[str]) -> None:
             ) from e
 
 
+def quiet_jvm_environment() -> dict[str, str]:
+    """Return environment variables that silence Spark's startup log, unless the user configured or requested it."""
+    properties = Path(__file__).parent / "templates" / "log4j2.properties"
+    current = os.environ.get("SPARK_SUBMIT_OPTS", "")
+    verbose = logging.getLogger().isEnabledFor(logging.INFO)
+    if verbose or "log4j" in current or not properties.is_file() or any(find_conf_folder().glob("log4j*.properties")):
+        return {}
+    return {"SPARK_SUBMIT_OPTS": f"{current} -Dlog4j2.configurationFile={properties.as_uri()}".strip()}
+
+
 def session(name: str, master: str | None = None) -> SparkSession:
-    """The Spark session of a job: where spark-submit has said, or on this machine if `python` has started the job."""
+    """Get or create the Spark session of a command. Spark runs locally unless a master is configured."""
     level = "WARN" if logging.getLogger().isEnabledFor(logging.INFO) else "OFF"
     builder = SparkSession.builder.appName(name)
     if master is not None:
-        builder = builder.master(master).config("spark.log.level", level)  # which holds while Spark starts, too
+        builder = builder.master(master)
+    launched = {"PYSPARK_GATEWAY_PORT", "SPARK_REMOTE", "SPARK_CONNECT_MODE_ENABLED"} & os.environ.keys()
+    if not launched and SparkSession.getActiveSession() is None:  # this process starts the JVM
+        os.environ.update(quiet_jvm_environment())
+        # PySpark's default, "pyspark-shell", would turn on a progress bar that overwrites ours.
+        builder = builder.config("spark.ui.showConsoleProgress", "false")
     spark = builder.getOrCreate()
-    if threading.current_thread() is threading.main_thread():  # Spark's handler calls the JVM in the midst of a call
+    use_own_python(spark)
+    if threading.current_thread() is threading.main_thread():  # Spark's SIGINT handler is not reentrant
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if not is_connect(spark):
         spark.sparkContext.setLogLevel(level)
@@ -137,48 +171,52 @@ def session(name: str, master: str | None = None) -> SparkSession:
 
 
 @contextmanager
-def _interrupted_once() -> Iterator[None]:
-    """Within it, Ctrl-C ends the job without a word of others, wherever it strikes.
+def _clean_interrupts() -> Iterator[None]:
+    """Make Ctrl-C stop the command reliably and without tracebacks.
 
-    In a finalizer, where exceptions are lost, it strikes again. In a call to the JVM, py4j would log it as a failure.
+    Python discards a KeyboardInterrupt raised in a finalizer, so the signal is sent again. Py4J logs an interrupted JVM
+    call as a failure, so those log records are dropped.
     """
-    before, handlers = sys.unraisablehook, logging.getLogger().handlers[:]
+    previous_hook, handlers = sys.unraisablehook, logging.getLogger().handlers[:]
 
-    def repeat(lost: sys.UnraisableHookArgs) -> None:
+    def resend(lost: sys.UnraisableHookArgs) -> None:
         if lost.exc_type is KeyboardInterrupt:
             main = threading.main_thread().ident or 0
-            threading.Timer(AGAIN_S, signal.pthread_kill, (main, signal.SIGINT)).start()  # which wakes it, too
+            threading.Timer(RESEND_DELAY_S, signal.pthread_kill, (main, signal.SIGINT)).start()  # also wakes it
         else:
-            before(lost)
+            previous_hook(lost)
 
-    def is_other(record: logging.LogRecord) -> bool:
+    def is_unrelated(record: logging.LogRecord) -> bool:
         error = record.exc_info[1] if record.exc_info else None
         while error is not None and not isinstance(error, KeyboardInterrupt):
             error = error.__context__
         return error is None
 
-    sys.unraisablehook = repeat
+    sys.unraisablehook = resend
     for handler in handlers:
-        handler.addFilter(is_other)
+        handler.addFilter(is_unrelated)
     try:
         yield
     finally:
-        sys.unraisablehook = before
+        sys.unraisablehook = previous_hook
         for handler in handlers:
-            handler.removeFilter(is_other)
+            handler.removeFilter(is_unrelated)
 
 
 def run_job(main: Callable[[argparse.Namespace], int], args: argparse.Namespace, argv: Sequence[str] = ()) -> int:
-    """Run a job and return its exit code: 0 done, 2 wrong configuration, 3 wrong data, 1 anything else, 130 stopped.
+    """Run a command and turn any failure into one message on stderr. With --verbose, also log the traceback.
 
-    A failure is one message on stderr; --verbose adds where it came from.
+    Returns:
+        The exit code: 0 on success, 2 for an invalid configuration, 3 for invalid data, 130 after Ctrl-C, otherwise 1.
     """
     logging.basicConfig(
         level=logging.INFO if args.verbose else logging.WARNING, format="%(levelname)s %(name)s: %(message)s"
     )
     logging.getLogger("py4j").setLevel(logging.WARNING)
+    if getattr(args, "allow_code", None) and os.getcwd() not in sys.path:
+        sys.path.append(os.getcwd())  # as under `python -m`; console scripts leave it out
     try:
-        with _interrupted_once():
+        with _clean_interrupts():
             return main(args)
     except KeyboardInterrupt as e:
         print(f"stopped: {e}" if str(e) else "stopped", file=sys.stderr)
@@ -186,6 +224,6 @@ def run_job(main: Callable[[argparse.Namespace], int], args: argparse.Namespace,
     except Exception as e:
         error = own_error(e)
         if args.verbose:
-            logging.getLogger(__name__).exception("the job failed")
-        print(f"error: {error}", file=sys.stderr)
+            logging.getLogger(__name__).error("the command failed\n%s", redact_text(traceback.format_exc()))
+        print(f"error: {redact_text(str(error))}", file=sys.stderr)
         return error.exit_code if isinstance(error, SparkdlError) else 1

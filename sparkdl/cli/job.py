@@ -1,4 +1,4 @@
-"""Training and scoring as a configuration and the command line ask for them; what the scripts in jobs/ call."""
+"""Run the training job of a configuration: read the data, fit, save, test and report."""
 
 from __future__ import annotations
 
@@ -19,8 +19,9 @@ from sparkdl.api._filesystem import files_at
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.from_config import checkpoint_plan, fit_config
 from sparkdl.cli.csv_columns import with_numbers
-from sparkdl.cli.saving import check_model, check_output, save, save_report
+from sparkdl.cli.saving import METRICS, check_model, check_output, find_legacy_metrics, save, save_report
 from sparkdl.config import Config, DataConfig, TrackingConfig, to_dict
+from sparkdl.credentials import redact
 from sparkdl.data import Category, synthetic
 from sparkdl.data.io.files import existing
 from sparkdl.data.spark.errors import SPARK_ERRORS
@@ -32,13 +33,23 @@ from sparkdl.storage.records import write_json
 from sparkdl.tracking import MlflowRun, TensorBoard, Tracker
 from sparkdl.train import INTERRUPTED, Callback, HistoryFile, Progress, Task
 
-__all__ = ["JobOutcome", "finish", "format_of", "read", "settings", "sources", "tables", "trackers_of", "train"]
+__all__ = [
+    "JobOutcome",
+    "create_trackers",
+    "finish",
+    "format_config",
+    "format_network",
+    "format_of",
+    "read",
+    "sources",
+    "train",
+]
 
 log = logging.getLogger(__name__)
 
 
 class JobOutcome(NamedTuple):
-    """What a training job ends with: figures by name (`test.accuracy`), and where the model and they were written."""
+    """Result of a training job: the model, metrics keyed like `test.accuracy`, and the output paths."""
 
     model: TrainedModel
     metrics: dict[str, Any]
@@ -48,56 +59,57 @@ class JobOutcome(NamedTuple):
     report_path: str | None = None
 
     def report(self) -> str:
-        """The figures that count and the places, one a line; first of all, that nothing was trained, if so."""
-        last = next((s for s in ("test", "valid", "train") if any(n.startswith(f"{s}.") for n in self.metrics)), "")
+        """Format the final metrics and the output paths, one per line."""
+        split = next((s for s in ("test", "valid", "train") if any(n.startswith(f"{s}.") for n in self.metrics)), "")
         lines = [
             f"{name.replace('.', ' ')} {value:.4f}"
             for name, value in self.metrics.items()
-            if name.startswith(f"{last}.") and isinstance(value, float)
+            if name.startswith(f"{split}.") and isinstance(value, float)
         ]
         if not self.model.updates and self.model_path is not None:
-            reason = self.model.stop_reason or "all epochs were done before"
-            lines.insert(0, f"nothing was trained: {reason}. The model is that of {self.checkpoints_path}")
-        places = (
+            reason = self.model.stop_reason or "all epochs were already complete"
+            lines.insert(0, f"nothing was trained: {reason}. The model was restored from {self.checkpoints_path}")
+        paths = (
             ("model", self.model_path),
             ("report", self.report_path),
             ("metrics", self.metrics_path),
             ("checkpoints", self.checkpoints_path),
         )
-        return "\n".join([*lines, *(f"{what}: {path}" for what, path in places if path is not None)])
+        return "\n".join([*lines, *(f"{kind}: {path}" for kind, path in paths if path is not None)])
 
 
-def settings(config: Config) -> str:
-    """Every setting of a configuration, one a line, as --set takes them."""
+def format_config(config: Config) -> str:
+    """Format every configuration key as a `section.key = value` line, with credentials masked."""
     return "\n".join(
         f"{section}.{key} = {json.dumps(value)}"
-        for section, table in to_dict(config).items()
+        for section, table in redact(to_dict(config)).items()
         for key, value in table.items()
     )
 
 
-def tables(task: Task, parameters: bool = False) -> str:
-    """The table of layers and, if asked for, that of parameters."""
+def format_network(task: Task, parameters: bool = False) -> str:
+    """Format the layer summary and, if `parameters` is true, the list of parameter arrays."""
     return summary(task.model) + (f"\n\n{parameter_table(task.model)}" if parameters else "")
 
 
 def train(config: Config, spark: SparkSession | None, on_start: Callable[[Task], None] | None = None) -> JobOutcome:
-    """Train, test and save as the configuration says; without a session on threads of this process.
+    """Train, save and test a model. An interrupted run leaves only its checkpoint.
 
-    on_start hears of the task before the first step.
+    Args:
+        config: Job configuration.
+        spark: Session to train on, or None to train on this machine without Spark.
+        on_start: Called once before the first training step.
 
-    A run that was interrupted is neither tested nor saved as a model; its checkpoint, where there is a folder for it,
-    is what the same configuration goes on from.
-
-    Errors: ConfigError before any work where the output exists and may not be overwritten, or cannot be written; those
-    of `fit`; TrainingError where the model had to be saved elsewhere, naming the place.
+    Raises:
+        ConfigError: If the output exists or cannot be written. This is checked before training.
+        TrainingError: If training fails, or the model had to be saved to a fallback location.
     """
     data, output = config.data, config.output
     check_output(output)
     rows, valid, test = sources(data, spark)
     checkpoints = config.checkpoint.folder
     history: list[Callback] = [HistoryFile(output.history, files_at(output.history))] if output.history else []
-    trackers = trackers_of(config.tracking)
+    trackers = create_trackers(config.tracking)
     model = fit_config(
         config,
         rows,
@@ -114,45 +126,47 @@ def train(config: Config, spark: SparkSession | None, on_start: Callable[[Task],
     return outcome
 
 
-def trackers_of(tracking: TrackingConfig) -> list[Tracker]:
-    """Those that the configuration names."""
-    found: list[Tracker] = []
+def create_trackers(tracking: TrackingConfig) -> list[Tracker]:
+    """Create the experiment trackers enabled in the [tracking] section."""
+    trackers: list[Tracker] = []
     if tracking.mlflow is not None:
-        found.append(MlflowRun(tracking.mlflow, tracking.experiment, register=tracking.register))
+        trackers.append(MlflowRun(tracking.mlflow, tracking.experiment, register=tracking.register))
     if tracking.tensorboard is not None:
-        found.append(TensorBoard(tracking.tensorboard))
-    return found
+        trackers.append(TensorBoard(tracking.tensorboard))
+    return trackers
 
 
 def finish(config: Config, model: TrainedModel, test: Any) -> JobOutcome:
-    """Save the model where the configuration says, then test it. One that was interrupted is left as it is.
+    """Save a trained model, evaluate it on `test`, and write its metrics and report.
 
-    Errors: TrainingError where the model had to be saved elsewhere, naming the place.
+    Nothing is written if training was interrupted.
+
+    Raises:
+        TrainingError: If the model had to be saved to a fallback location.
     """
     output, checkpoints = config.output, config.checkpoint.folder
     model = replace(model, data=replace(model.data, csv=_csv_options(config.data)))
-    figures = {f"train.{name}": value for name, value in _last(model).items() if not name.startswith("val_")}
-    figures |= {f"valid.{n.removeprefix('val_')}": v for n, v in _last(model).items() if n.startswith("val_")}
-    if model.stop_reason == INTERRUPTED:  # the cluster may be gone, and half a training is no model to publish
-        return JobOutcome(model, figures, None, None, checkpoints)
+    metrics = {f"train.{name}": value for name, value in _last_epoch(model).items() if not name.startswith("val_")}
+    metrics |= {f"valid.{n.removeprefix('val_')}": v for n, v in _last_epoch(model).items() if n.startswith("val_")}
+    if model.stop_reason == INTERRUPTED:  # the cluster may be gone, and the model is unfinished
+        return JobOutcome(model, metrics, None, None, checkpoints)
     metrics_path = output.metrics
-    if output.model is not None:  # before the test: whatever is wrong with its rows, the training is not lost
+    if output.model is not None:  # save first, so that invalid test data cannot lose the model
         save(model, output.model, output.overwrite)
-        metrics_path = metrics_path or posixpath.join(output.model, "metrics.json")
-    if test is not None:
-        try:
-            tested = model.evaluate(test, config.training.workers)
-        except SparkdlError as e:
-            if output.model is None or metrics_path is None:
-                raise
-            write_json(files_at(metrics_path), metrics_path, figures)
-            save_report(model, output.model, None)
-            raise type(e)(f"The test failed: {e} The model is trained all the same, and lies in {output.model}.") from e
-        figures |= {f"test.{name}": value for name, value in tested.items()}
-    if metrics_path is not None:
-        write_json(files_at(metrics_path), metrics_path, figures)
+        metrics_path = metrics_path or posixpath.join(output.model, METRICS)
+    try:
+        if test is not None:
+            metrics |= {f"test.{name}": value for name, value in model.evaluate(test, config.training.workers).items()}
+    except SparkdlError as e:
+        if output.model is None:
+            raise
+        save_report(model, output.model, None)
+        raise type(e)(f"Evaluation on data.test failed: {e} The trained model was saved to {output.model}.") from e
+    finally:
+        for path in filter(None, (metrics_path, find_legacy_metrics(output))):
+            write_json(files_at(path), path, metrics)
     report_path = None if output.model is None else save_report(model, output.model, test)
-    return JobOutcome(model, figures, output.model, metrics_path, checkpoints, report_path)
+    return JobOutcome(model, metrics, output.model, metrics_path, checkpoints, report_path)
 
 
 def read(
@@ -208,18 +222,18 @@ def _on_start(path: str | None, then: Callable[[Task], None] | None, task: Task)
 
 
 def sources(data: DataConfig, spark: SparkSession | None) -> tuple[Any, Any, Any]:
-    """Training, validation and test rows; the latter two None where there are none."""
+    """Open the training, validation and test data. Splits that are not configured are None."""
     if data.synthetic is not None:
-        table = _synthetic(data.synthetic, data)
+        table = _generate_rows(data.synthetic, data)
         return (table if spark is None else spark.createDataFrame(table)), None, None
     if data.train is None:
-        raise ConfigError("data.train is required here: a path. What [lake] names is read by jobs/retrain.py.")
+        raise ConfigError("data.train is required. To train on the [lake] section, use `sparkdl retrain`.")
     train, valid, test = (
         None if path is None else _typed(read(spark, path, data.format, data.options), path, data)
         for path in (data.train, data.valid, data.test)
     )
     if isinstance(test, DataFrame):
-        packing_of(test, data.spec)  # a column that is missing from the test rows shows now, not after training
+        packing_of(test, data.spec)  # report a missing test column before training
     return train, valid, test
 
 
@@ -233,13 +247,13 @@ def _typed(rows: Any, path: str, data: DataConfig) -> Any:
     return with_numbers(rows, {*spec.read_columns} - meant, spec.missing)
 
 
-def _synthetic(rows: int, data: DataConfig) -> pa.Table:
-    """Random rows with the feature and label columns of the data."""
+def _generate_rows(rows: int, data: DataConfig) -> pa.Table:
+    """Generate random rows with the configured feature and label columns."""
     columns = data.spec
     if len(columns.features) != 1:
         raise ConfigError(
-            f"data.synthetic makes one column of features; data.features names {len(columns.features)}. "
-            "Name one, and say in data.shape what a sample looks like."
+            f"data.synthetic requires exactly one column in data.features; got {len(columns.features)}. "
+            "Keep one column and set data.shape."
         )
     shape = columns.shape or SYNTHETIC_SHAPE
     classes = len(data.classes) if data.classes is not None else SYNTHETIC_CLASSES
@@ -247,6 +261,6 @@ def _synthetic(rows: int, data: DataConfig) -> pa.Table:
     return table.rename_columns([columns.features[0], columns.label])
 
 
-def _last(model: TrainedModel) -> Mapping[str, Any]:
-    """The last epoch's record; empty where not one epoch came to its end."""
+def _last_epoch(model: TrainedModel) -> Mapping[str, Any]:
+    """Return the history record of the last epoch, or an empty dict if no epoch finished."""
     return model.history[-1] if len(model.history) else {}

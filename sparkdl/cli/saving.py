@@ -1,7 +1,8 @@
-"""Saving a job's model: what would fail is found before training, and what fails after it costs no model."""
+"""Save the outputs of a training job, with checks before training and fallback locations after it."""
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import posixpath
@@ -19,27 +20,28 @@ from sparkdl.nn.codec import encode
 from sparkdl.train import Task
 from sparkdl.train.checkpoint.model_io import model_exists
 
-__all__ = ["check_model", "check_output", "save", "save_report"]
+__all__ = ["check_model", "check_output", "find_legacy_metrics", "save", "save_report"]
 
 log = logging.getLogger(__name__)
 
 REPORT = "report.html"
+METRICS = "metrics.json"
 
 
 def check_output(output: OutputConfig) -> None:
-    """Before the data are read: raise ConfigError for a model or figures that may not be overwritten."""
-    there = {
+    """Raise ConfigError if the model or metrics file exists and output.overwrite is false."""
+    existing = {
         "model": output.model is not None and model_exists(files_at(output.model), output.model),
         "metrics": output.metrics is not None and files_at(output.metrics).exists(output.metrics),
     }
-    for name, exists in there.items():
+    for name, exists in existing.items():
         if exists and not output.overwrite:
             path = getattr(output, name)
-            raise ConfigError(f"output.{name}: {path} exists. Choose another, or set output.overwrite = true.")
+            raise ConfigError(f"output.{name}: {path} exists. Choose another path, or set output.overwrite = true.")
 
 
 def check_model(task: Task, path: str) -> None:
-    """Before the first step: raise ConfigError where the model could not be written after the last one."""
+    """Raise ConfigError before training if the network cannot be serialized or the disk is too full."""
     try:
         for part in (task.model.net, task.model.loss):
             encode(part)
@@ -49,14 +51,15 @@ def check_model(task: Task, path: str) -> None:
     if (room := files_at(path).room(path)) < size:
         raise ConfigError(
             f"output.model: the model takes {size / 1e6:,.1f} MB, but {path} has room for {room / 1e6:,.1f} MB. "
-            "Make room, or choose another place."
+            "Free disk space or choose another path."
         )
 
 
 def save(model: TrainedModel, path: str, overwrite: bool) -> None:
-    """Save the model there or, whatever is wrong with the place, elsewhere.
+    """Save the model to `path`. If that fails, try a sibling folder and then the driver's local disk.
 
-    Errors: TrainingError saying where the model is; without any place for it, the first error.
+    Raises:
+        TrainingError: If a fallback location was used. The message names it.
     """
     try:
         model.save(path, overwrite)
@@ -69,15 +72,39 @@ def save(model: TrainedModel, path: str, overwrite: bool) -> None:
             except Exception as other:
                 log.warning("the model could not be written to %s either: %s", place, other)
             else:
-                raise TrainingError(f"The model could not be written to {path} ({e}). It is in {place}.") from e
+                raise TrainingError(f"The model could not be written to {path} ({e}). It was saved to {place}.") from e
         raise
 
 
-def save_report(model: TrainedModel, folder: str, data: Any) -> str | None:
-    """Write the report of a model into its folder, judged by data if there are any; returns its path.
+def find_legacy_metrics(output: OutputConfig) -> str | None:
+    """Find a metrics.json beside the model folder that overwriting the model would leave stale.
 
-    The model is what counts: where the report fails, the log says why, and the result is None.
+    The first release wrote the metrics there. A file that sparkdl did not write, or that describes another model in the
+    same folder, is ignored.
     """
+    if output.model is None or output.metrics is not None or not output.overwrite:
+        return None
+    folder, name = posixpath.split(output.model.rstrip("/"))
+    path = posixpath.join(folder, METRICS)
+    metrics = _read_json(path)
+    if not isinstance(metrics, dict) or not {"train.epoch", "train.step", "train.seconds"} <= metrics.keys():
+        return None
+    for other in {"", *files_at(path).listdir(folder or ".")} - {name}:
+        match _read_json(posixpath.join(folder, other, "history.json")):
+            case [*_, {"seconds": seconds}] if seconds == metrics["train.seconds"]:
+                return None
+    return path
+
+
+def _read_json(path: str) -> Any:
+    try:
+        return json.loads(files_at(path).read_bytes(path))
+    except (OSError, ValueError):
+        return None
+
+
+def save_report(model: TrainedModel, folder: str, data: Any) -> str | None:
+    """Write report.html into the model folder and return its path. On failure, log it and return None."""
     path = posixpath.join(folder, REPORT)
     try:
         model.report(data).save(path)

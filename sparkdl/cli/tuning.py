@@ -1,4 +1,4 @@
-"""A search as a configuration and the command line ask for it; what `jobs/tune.py` calls."""
+"""Run the hyperparameter search of a configuration."""
 
 from __future__ import annotations
 
@@ -18,27 +18,28 @@ __all__ = ["TuneOutcome", "run_tuning"]
 
 
 class TuneOutcome(NamedTuple):
-    """What a search ends with; `job` is None where it was interrupted, and its model therefore not saved."""
+    """Result of `sparkdl tune`. `job` is None if the search was interrupted and no model was saved."""
 
     search: Search
     job: JobOutcome | None
 
     def report(self) -> str:
-        """The table of trials, the best settings, the figures of the best model, and where it is."""
-        whose = "" if self.search.best.trial.values else ": those of the file, as no trial did better"
-        parts = [str(self.search), f"# the best settings{whose}\n{self.search.to_toml()}"]
+        """Format the trials, the best hyperparameters, and the metrics and paths of the best model."""
+        note = "" if self.search.best.trial.values else ": no trial beat the base configuration"
+        parts = [str(self.search), f"# best hyperparameters{note}\n{self.search.to_toml()}"]
         return "\n\n".join([*parts, *([] if self.job is None else [self.job.report()])])
 
 
 def run_tuning(config: Config, spark: SparkSession | None, on_trial: Callable[[TrialRecord], None]) -> TuneOutcome:
-    """Search, and save and test the best model, as the configuration says; without a session on this machine.
+    """Run the search, then save and test the best model. If `spark` is None, trials run on this machine.
 
-    Errors: ConfigError before any work where the output exists and may not be overwritten; those of `search`.
+    Raises:
+        ConfigError: If the output exists and output.overwrite is false. This is checked before the first trial.
     """
     data, model = config.data, config.model
     check_output(config.output)
     rows, valid, test = sources(data, spark)
-    found = run_search(
+    search = run_search(
         TrialSettings.of_config(config),
         config.tune,
         rows,
@@ -49,4 +50,4 @@ def run_tuning(config: Config, spark: SparkSession | None, on_trial: Callable[[T
         master="processes" if config.training.master == "processes" else "threads",
         on_trial=on_trial,
     )
-    return TuneOutcome(found, None if found.stop_reason == INTERRUPTED else finish(config, found.model, test))
+    return TuneOutcome(search, None if search.stop_reason == INTERRUPTED else finish(config, search.model, test))

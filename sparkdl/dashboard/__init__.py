@@ -1,1 +1,1 @@
-"""What people see of a fit: a record of it that stays small, a live page served by the driver, the same as a file."""
+"""Training dashboard: collects a size-bounded record of each fit and shows it live or as an HTML report."""

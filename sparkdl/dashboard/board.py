@@ -1,4 +1,4 @@
-"""The fits of this process on one page: it listens once, however many fits there are."""
+"""The process-wide dashboard, which serves all fits on one port."""
 
 from __future__ import annotations
 
@@ -11,101 +11,104 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from sparkdl.dashboard.collector import Collector
-from sparkdl.dashboard.page import page
+from sparkdl.dashboard.page import render_page
 from sparkdl.dashboard.server import Content, PageServer
 
 __all__ = ["Board", "board"]
 
 log = logging.getLogger(__name__)
 
-MOST_FITS = 200  # that are kept; the oldest ones that have ended go first
-FRESH_S = 0.3
-MOST_DIFFERENCES = 6  # between the settings of fits that a list shows
+MAX_FITS = 200  # beyond this, the oldest finished fits are dropped
+CACHE_S = 0.3
+MAX_DIFFERENCES = 6  # hyperparameter columns in the comparison table
 LOCAL = "127.0.0.1"
 
 
 class Board:
-    """Fits by their numbers, and the servers that show them: one for each address that was asked for."""
+    """The fits of this process, keyed by number, and one HTTP server per requested address."""
 
     def __init__(self) -> None:
         self.fits: dict[int, Collector] = {}
         self._servers: dict[tuple[str, int], PageServer | None] = {}
         self._lock = threading.Lock()
-        self._last: tuple[Any, float, bytes] | None = None
+        self._cached: tuple[Any, float, bytes] | None = None
 
     def add(self, fit: Collector) -> None:
-        """Show a fit, from now on."""
+        """Add a fit to the dashboard."""
         with self._lock:
             self.fits[fit.number] = fit
             for number, old in [*self.fits.items()]:
-                if len(self.fits) > MOST_FITS and old.ended:
+                if len(self.fits) > MAX_FITS and old.ended:
                     del self.fits[number]
 
     @property
     def is_open(self) -> bool:
-        """Whether anybody can see the page."""
+        """Whether a dashboard server is listening."""
         return any(self._servers.values())
 
     def serve(self, host: str = LOCAL, port: int = 0) -> tuple[str, bool]:
-        """The address of the page, "" where it can listen nowhere, and whether it is new.
+        """Start a server on this address unless one is running. If the port is in use, pick a free one.
 
-        Where the port is taken, another one is.
+        Returns:
+            The dashboard URL ("" if no port could be opened), and whether this is the first call for the address.
         """
         with self._lock:
             new = (host, port) not in self._servers
             if new:
-                self._servers[host, port] = self._server(host, port)
+                self._servers[host, port] = self._start_server(host, port)
             server = self._servers[host, port]
         return "" if server is None else server.url, new
 
-    def _server(self, host: str, port: int) -> PageServer | None:
-        for tried in dict.fromkeys((port, 0)):
+    def _start_server(self, host: str, port: int) -> PageServer | None:
+        for candidate in dict.fromkeys((port, 0)):
             try:
-                return PageServer(host, tried, self._find)
+                return PageServer(host, candidate, self._route)
             except OSError as e:
-                log.warning("the live page cannot listen on %s port %d: %s", host, tried, e)
+                log.warning("the dashboard cannot listen on %s port %d: %s", host, candidate, e)
         return None
 
-    def _find(self, path: str, query: dict[str, str]) -> Content | None:
+    def _route(self, path: str, query: dict[str, str]) -> Content | None:
         if path == "/":
-            return Content("text/html", page().encode())
+            return Content("text/html", render_page().encode())
         if path == "/data":
-            return Content("application/json", self._text(query))
+            return Content("application/json", self._encode_data(query))
         return None
 
-    def _text(self, query: Mapping[str, str]) -> bytes:
-        """`data` as JSON; many who look at the same fit get the same text for a moment, or until a fit ends."""
+    def _encode_data(self, query: Mapping[str, str]) -> bytes:
+        """Serialize `data(query)` as JSON, cached for `CACHE_S` seconds or until a fit changes status."""
         with self._lock:
             statuses = tuple(fit.status for fit in self.fits.values())
         key, now = (query.get("fit"), query.get("known"), statuses), time.monotonic()
-        if self._last is None or self._last[0] != key or now > self._last[1] + FRESH_S:
-            self._last = key, now, json.dumps(self.data(query), allow_nan=False).encode()
-        return self._last[2]
+        if self._cached is None or self._cached[0] != key or now > self._cached[1] + CACHE_S:
+            self._cached = key, now, json.dumps(self.data(query), allow_nan=False).encode()
+        return self._cached[2]
 
     def data(self, query: Mapping[str, str]) -> dict[str, Any]:
-        """What the page shows: the fit whose number the query has, or the newest.
+        """Return the full record of the selected fit, followed by summaries of all other fits.
 
-        known: the number of a fit of which the page knows already what never changes.
+        Args:
+            query: URL parameters. "fit" selects a fit by number (default: the newest). "known" is the number of a fit
+                whose static metadata the browser already has.
         """
         with self._lock:
             fits = {str(n): fit for n, fit in self.fits.items()}
-        chosen = fits.get(query.get("fit", "")) or next(reversed(fits.values()), None)
-        if chosen is None:
+        selected = fits.get(query.get("fit", "")) or next(reversed(fits.values()), None)
+        if selected is None:
             return {"fits": []}
-        shown = chosen.to_json(about=query.get("known") != str(chosen.number))
+        record = selected.to_json(about=query.get("known") != str(selected.number))
         if len(fits) == 1:
-            return {"fits": [shown]}
-        keys = _differing([fit.settings for fit in fits.values()])
-        others = [fit.brief(keys) for fit in reversed(fits.values()) if fit is not chosen]
-        return {"fits": [shown, *others], "differing": keys}
+            return {"fits": [record]}
+        keys = _find_differing_keys([fit.settings for fit in fits.values()])
+        others = [fit.summarize(keys) for fit in reversed(fits.values()) if fit is not selected]
+        return {"fits": [record, *others], "differing": keys}
 
 
-def _differing(settings: Sequence[Mapping[str, str]]) -> list[str]:
-    """A few of the keys whose values are not the same in all."""
+def _find_differing_keys(settings: Sequence[Mapping[str, str]]) -> list[str]:
+    """Return up to `MAX_DIFFERENCES` configuration keys whose values differ between fits."""
     keys = dict.fromkeys(key for each in settings for key in each if not key.endswith(".kind"))
-    found = (key for key in keys if len({each.get(key) for each in settings if each}) > 1)
-    return [*itertools.islice(found, MOST_DIFFERENCES)]
+    differing = (key for key in keys if len({each.get(key) for each in settings if each}) > 1)
+    return [*itertools.islice(differing, MAX_DIFFERENCES)]
 
 
 board = Board()
-"""Of this process."""
+"""The dashboard shared by all fits in this process."""

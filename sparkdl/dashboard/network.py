@@ -1,4 +1,4 @@
-"""A network as a list of its layers, each with those that it reads: what a page needs to draw it."""
+"""Flatten a network into the layer graph that the dashboard draws."""
 
 from __future__ import annotations
 
@@ -12,41 +12,41 @@ from sparkdl.nn import Concat, Graph, Layer, Model, Residual
 from sparkdl.nn.containers.sequential import Container
 from sparkdl.nn.layer import kind_of
 
-__all__ = ["described_network"]
+__all__ = ["describe_network"]
 
-MOST_LAYERS = 500  # beyond that only the outer ones are drawn
+MAX_LAYERS = 500  # larger networks are drawn with nested containers collapsed
 
 
-def described_network(model: Model) -> list[dict[str, Any]]:
-    """The layers in the order of their forward passes, after the input.
+def describe_network(model: Model) -> list[dict[str, Any]]:
+    """List the input and the layers of a model in execution order.
 
-    Each has its `path`, as a profile names it, `kind`, `shape` of one output sample, number of `parameters`, `work` in
-    operations of one sample, and `inputs`: the places in this list of what it reads.
+    Each entry has `path` (as in a profile), `kind`, `shape` (of one output sample), `parameters` (a count), `work`
+    (operations per sample) and `inputs` (indices into the list).
     """
     for depth in (None, 2, 1):
-        drawing = _Drawing(depth)
-        drawing.add("input", "input", model.in_shape, ())
-        drawing.draw(model.net, model.in_shape, "", (0,), 0)
-        if len(drawing.layers) <= MOST_LAYERS:
+        builder = _GraphBuilder(depth)
+        builder.add("input", "input", model.in_shape, ())
+        builder.add_layer(model.net, model.in_shape, "", (0,), 0)
+        if len(builder.layers) <= MAX_LAYERS:
             break
-    return drawing.layers[:MOST_LAYERS]
+    return builder.layers[:MAX_LAYERS]
 
 
-class _Drawing:
-    """Layers as they are found. depth: containers within so many others count as one layer; None for no limit."""
+class _GraphBuilder:
+    """Accumulates the layer graph. Containers nested `depth` deep count as one layer; None expands all."""
 
     def __init__(self, depth: int | None) -> None:
         self.layers: list[dict[str, Any]] = []
         self._depth = depth
 
     def add(self, path: str, kind: str, shape: Shape, inputs: Sequence[int], parameters: int = 0, work: int = 0) -> int:
-        """Note a layer; returns its place."""
-        shown = [] if isinstance(shape, Inputs) else [*shape]
+        """Append one node and return its index."""
+        dims = [] if isinstance(shape, Inputs) else [*shape]
         self.layers.append(
             {
                 "path": path,
                 "kind": kind,
-                "shape": shown or [math.prod(shape)],
+                "shape": dims or [math.prod(shape)],
                 "parameters": parameters,
                 "work": work,
                 "inputs": [*inputs],
@@ -54,40 +54,42 @@ class _Drawing:
         )
         return len(self.layers) - 1
 
-    def draw(self, layer: Layer, shape: Shape, path: str, sources: Sequence[int], depth: int) -> tuple[int, ...]:
-        """Note a layer that reads `sources`, or those that it is made of; returns what gives its output."""
+    def add_layer(self, layer: Layer, shape: Shape, path: str, sources: Sequence[int], depth: int) -> tuple[int, ...]:
+        """Append a layer fed by the nodes `sources`, expanding containers. Return the output node indices."""
         if not isinstance(layer, Container) or depth == self._depth:
             cost = layer.cost(shape)
-            place = path or kind_of(type(layer))
-            return (self.add(place, kind_of(type(layer)), layer.out_shape(shape), sources, cost.parameters, cost.work),)
-        inside = f"{path}/" if path else ""
+            label = path or kind_of(type(layer))
+            return (self.add(label, kind_of(type(layer)), layer.out_shape(shape), sources, cost.parameters, cost.work),)
+        prefix = f"{path}/" if path else ""
         if isinstance(layer, Graph):
-            return self._draw_graph(layer, shape, inside, sources, depth)
-        beside = isinstance(layer, Residual | Concat)
+            return self._add_graph(layer, shape, prefix, sources, depth)
+        parallel = isinstance(layer, Residual | Concat)
         ends = list[int]()
         for name, child, in_shape in layer.children(shape):
-            found = self.draw(child, in_shape, f"{inside}{name}", sources, depth + 1)
-            ends += found
-            sources = sources if beside else found
-        if not beside:
+            outputs = self.add_layer(child, in_shape, f"{prefix}{name}", sources, depth + 1)
+            ends += outputs
+            sources = sources if parallel else outputs
+        if not parallel:
             return tuple(sources)
         if isinstance(layer, Residual) and layer.shortcut is None:
             ends += sources
         kind = "add" if isinstance(layer, Residual) else "concat"
-        return (self.add(f"{inside}{kind}", kind, layer.out_shape(shape), ends, 0, layer.own_cost(shape).work),)
+        return (self.add(f"{prefix}{kind}", kind, layer.out_shape(shape), ends, 0, layer.own_cost(shape).work),)
 
-    def _draw_graph(
-        self, graph: Graph, shape: Shape, inside: str, sources: Sequence[int], depth: int
+    def _add_graph(
+        self, graph: Graph, shape: Shape, prefix: str, sources: Sequence[int], depth: int
     ) -> tuple[int, ...]:
-        """Each node reads what it names; inputs of the graph are its sources."""
-        known: dict[str, Sequence[int]] = {}
+        """Append the nodes of a `Graph` layer and return the output node indices."""
+        outputs_by_name: dict[str, Sequence[int]] = {}
         children = graph.children(shape)
         for node in graph.nodes:
-            read = [place for name in node.inputs for place in known.get(name, sources)]
+            input_indices = [index for name in node.inputs for index in outputs_by_name.get(name, sources)]
             if node.layer is not None or node.shares is not None:
                 name, child, in_shape = next(children)
-                known[node.name] = self.draw(child, in_shape, f"{inside}{name}", read, depth + 1)
+                outputs_by_name[node.name] = self.add_layer(
+                    child, in_shape, f"{prefix}{name}", input_indices, depth + 1
+                )
             else:
-                known[node.name] = (self.add(f"{inside}{node.name}", node.merge, (), read),)
-        outputs = [place for name in graph.outputs for place in known.get(name, sources)]
+                outputs_by_name[node.name] = (self.add(f"{prefix}{node.name}", node.merge, (), input_indices),)
+        outputs = [index for name in graph.outputs for index in outputs_by_name.get(name, sources)]
         return tuple(outputs)

@@ -1,4 +1,4 @@
-"""A web server for pages that only read: one thread, a limited number of connections, a deadline for each."""
+"""A read-only, single-threaded HTTP server with a connection limit and timeouts."""
 
 from __future__ import annotations
 
@@ -15,11 +15,10 @@ __all__ = ["Content", "PageServer"]
 
 log = logging.getLogger(__name__)
 
-MOST_CONNECTIONS = 64  # one more ends the oldest, so that silent clients keep nobody out
-MOST_REQUEST = 16_384  # bytes
-REQUEST_S, ANSWER_S = 10.0, 60.0
-PIECE = 1 << 16  # bytes that are written at a time, of an answer that all its clients share
-START_S = 10.0
+MAX_CONNECTIONS = 64  # beyond this the oldest is closed, so idle clients cannot block others
+MAX_REQUEST = 16_384  # bytes
+REQUEST_TIMEOUT_S, RESPONSE_TIMEOUT_S = 10.0, 60.0
+CHUNK_BYTES = 1 << 16  # writing in chunks avoids buffering the whole response for each client
 LOOPBACK = ("127.0.0.1", "::1", "localhost")
 HEAD = (
     "HTTP/1.1 {status}\r\nContent-Type: {kind}; charset=utf-8\r\nContent-Length: {length}\r\nConnection: close\r\n"
@@ -28,22 +27,23 @@ HEAD = (
 
 
 class Content(NamedTuple):
-    """A body and its media type."""
+    """An HTTP response body and its media type (`kind`)."""
 
     kind: str
     body: bytes
 
 
-Find = Callable[[str, dict[str, str]], Content | None]  # path and query -> what is there
+Find = Callable[[str, dict[str, str]], Content | None]  # (path, query) -> content, or None for 404
 
 
 class PageServer:
-    """Answers GET requests with what `find` returns, from a thread that ends with the process.
+    """Serves GET requests with `find(path, query)` from a daemon thread.
 
-    Where it listens beyond this machine, requests must bring `token` in their query. So must those that reach this
-    machine's own address under another name: a web site could otherwise read the pages by a name that leads here.
+    Requests must carry `token` in the query unless the server listens on loopback and the Host header names loopback.
+    Checking the header prevents DNS rebinding.
 
-    Errors: OSError where it cannot listen.
+    Raises:
+        OSError: If the address cannot be bound.
     """
 
     def __init__(self, host: str, port: int, find: Find) -> None:
@@ -51,85 +51,85 @@ class PageServer:
         self._find = find
         self._open: dict[asyncio.Task[None], None] = {}  # the oldest one first
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self._socket = socket.create_server((host, port), family=family, backlog=MOST_CONNECTIONS)
+        self._socket = socket.create_server((host, port), family=family, backlog=MAX_CONNECTIONS)
         self.port: int = self._socket.getsockname()[1]
         threading.Thread(target=self._run, name="sparkdl-dashboard", daemon=True).start()
 
     @property
     def url(self) -> str:
-        """The address for a browser on this machine, or on others where it listens for them."""
+        """The URL to open in a browser, including the token if one is required."""
         if self.host in LOOPBACK:
-            return f"http://{_in_url(self.host)}:{self.port}/"
-        name = socket.gethostname() if self.host in ("", "0.0.0.0", "::") else _in_url(self.host)
+            return f"http://{_format_host(self.host)}:{self.port}/"
+        name = socket.gethostname() if self.host in ("", "0.0.0.0", "::") else _format_host(self.host)
         return f"http://{name}:{self.port}/?token={self.token}"
 
     @property
     def connections(self) -> int:
-        """How many are open."""
+        """The number of open connections."""
         return len(self._open)
 
     def _run(self) -> None:
         try:
             asyncio.run(self._serve())
         except Exception as e:
-            log.info("the page is not served any more: %s", e)
+            log.info("the dashboard server stopped: %s", e)
 
     async def _serve(self) -> None:
-        server = await asyncio.start_server(self._connected, sock=self._socket, limit=MOST_REQUEST)
+        server = await asyncio.start_server(self._handle_connection, sock=self._socket, limit=MAX_REQUEST)
         await server.serve_forever()
 
     async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
-        if len(self._open) >= MOST_CONNECTIONS:
+        if len(self._open) >= MAX_CONNECTIONS:
             oldest = next(iter(self._open))
             del self._open[oldest]
             oldest.cancel()
         self._open[task] = None
         try:
-            async with asyncio.timeout(REQUEST_S):
-                request = await reader.readuntil(b"\r\n\r\n")
-            status, answer = self._answer(request.decode("latin-1"))
-            async with asyncio.timeout(ANSWER_S):
-                head = HEAD.format(status=status, kind=answer.kind, length=len(answer.body))
-                writer.write(head.encode())
-                for at in range(0, len(answer.body), PIECE):
-                    writer.write(answer.body[at : at + PIECE])
-                    await writer.drain()
-                writer.close()
-                await writer.wait_closed()
-        except (OSError, EOFError, ValueError, asyncio.LimitOverrunError, asyncio.CancelledError):
-            pass  # the client has left, is silent, or speaks something else
+            request = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), REQUEST_TIMEOUT_S)
+            await asyncio.wait_for(_send(writer, *self._build_response(request.decode("latin-1"))), RESPONSE_TIMEOUT_S)
+        except (OSError, EOFError, ValueError, asyncio.LimitOverrunError, asyncio.CancelledError, asyncio.TimeoutError):
+            pass  # the client disconnected, timed out or did not send HTTP
         finally:
             self._open.pop(task, None)
-            writer.transport.abort()  # whatever the client has not read
+            writer.transport.abort()  # discard unsent data
 
-    def _answer(self, request: str) -> tuple[str, Content]:
+    def _build_response(self, request: str) -> tuple[str, Content]:
         line, *headers = request.split("\r\n")
         method, target, *_ = [*line.split(" "), "", ""]
         if method != "GET":
-            return "405 Method Not Allowed", _text("This page can only be read.")
-        found = urlsplit(target)
-        query = {name: values[0] for name, values in parse_qs(found.query).items()}
-        known = secrets.compare_digest(query.get("token", "").encode(), self.token.encode())
-        if not (known or self._is_local(headers)):
-            return "403 Forbidden", _text("The address lacks its token. Take it as the job has printed it.")
+            return "405 Method Not Allowed", _plain_text("Only GET requests are supported.")
+        parsed = urlsplit(target)
+        query = {name: values[0] for name, values in parse_qs(parsed.query).items()}
+        authorized = secrets.compare_digest(query.get("token", "").encode(), self.token.encode())
+        if not (authorized or self._is_local(headers)):
+            return "403 Forbidden", _plain_text("Missing or invalid token. Use the full URL that the job printed.")
         try:
-            answer = self._find(found.path, query)
-        except Exception as e:  # a page that cannot be made is no reason to end the others
-            log.info("no page for %s: %s", found.path, e)
-            return "500 Internal Server Error", _text("The page could not be made.")
-        return ("404 Not Found", _text("There is nothing here.")) if answer is None else ("200 OK", answer)
+            answer = self._find(parsed.path, query)
+        except Exception as e:  # keep serving other requests
+            log.info("could not render %s: %s", parsed.path, e)
+            return "500 Internal Server Error", _plain_text("The page could not be rendered.")
+        return ("404 Not Found", _plain_text("Not found.")) if answer is None else ("200 OK", answer)
 
     def _is_local(self, headers: list[str]) -> bool:
-        """Whether the request comes from this machine and means it."""
+        """Return whether both the listening address and the Host header are loopback."""
         name = next((h[5:].strip() for h in headers if h[:5].lower() == "host:"), "")
         return self.host in LOOPBACK and (urlsplit(f"//{name}").hostname or "localhost") in LOOPBACK
 
 
-def _in_url(host: str) -> str:
+async def _send(writer: asyncio.StreamWriter, status: str, content: Content) -> None:
+    writer.write(HEAD.format(status=status, kind=content.kind, length=len(content.body)).encode())
+    for start in range(0, len(content.body), CHUNK_BYTES):
+        writer.write(content.body[start : start + CHUNK_BYTES])
+        await writer.drain()
+    writer.close()
+    await writer.wait_closed()
+
+
+def _format_host(host: str) -> str:
     return f"[{host}]" if ":" in host else host
 
 
-def _text(message: str) -> Content:
+def _plain_text(message: str) -> Content:
     return Content("text/plain", f"{message}\n".encode())

@@ -1,4 +1,4 @@
-"""How the workers of a fit spend their time: of late, since their start, and in its course."""
+"""Track how each worker's time divides into data loading, compute, communication and waiting."""
 
 from __future__ import annotations
 
@@ -10,92 +10,105 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.train.profiling.usage import Usage, WorkerTable
 
-__all__ = ["WorkerCourse", "shares"]
+__all__ = ["WorkerTimeline", "split_time"]
 
-RECENT_S = 15.0  # what "of late" means
-LEAST_S = 1.0  # between two marks
+RECENT_S = 15.0  # length of the sliding window
+WARMUP_S = 2.0  # after the first report; imports, kernel compilation and cold caches distort this period
+MIN_STEADY_S = 5.0  # of measurements after warm-up, before a bottleneck is reported
+MIN_INTERVAL_S = 1.0  # between snapshots
 DATA, COMPUTE, EXPOSED, CPU, SENT, MEMORY = range(len(Usage._fields))
 
 
-class _Mark(NamedTuple):
-    """What each worker had spent at a time."""
+class _Snapshot(NamedTuple):
+    """Cumulative resource usage of all workers at one time."""
 
     time: float
     spent: Array
 
 
-class WorkerCourse:
-    """Marks of what workers have spent, at most `most` over the whole fit, and those of the last seconds.
+class WorkerTimeline:
+    """Snapshots of worker usage: up to `capacity` over the whole fit, plus a recent sliding window.
 
-    Times are those of `time.monotonic`.
+    All times come from `time.monotonic`.
     """
 
-    def __init__(self, most: int = 60) -> None:
-        self.most = most
-        self._every = LEAST_S
+    def __init__(self, capacity: int = 60) -> None:
+        self.capacity = capacity
+        self._interval = MIN_INTERVAL_S
+        self._warm_at = np.inf
         self._table: WorkerTable | None = None
-        self._course: list[_Mark] = []
-        self._recent: list[_Mark] = []
+        self._timeline: list[_Snapshot] = []
+        self._recent: list[_Snapshot] = []
 
-    def look(self, table: WorkerTable | None, now: float) -> None:
-        """Make a mark, if it is time for one. Workers that were started again begin at 0."""
-        if table is None or (table is self._table and now < self._recent[-1].time + LEAST_S):
+    def sample(self, table: WorkerTable | None, now: float) -> None:
+        """Take a snapshot if one is due. A new `table` means the workers restarted, which resets the timeline."""
+        if table is None or (table is self._table and now < self._recent[-1].time + MIN_INTERVAL_S):
             return
         if table is not self._table:
-            self._table, self._every = table, LEAST_S
-            self._course = self._recent = [_Mark(table.began, np.zeros_like(table.spent))]
-        mark = _Mark(now, table.spent.copy())
-        self._recent = [*(m for m in self._recent if m.time >= now - RECENT_S), mark]
-        if now >= self._course[-1].time + self._every:
-            self._course = [*self._course, mark]
-        if len(self._course) > self.most:
-            self._course, self._every = self._course[::2], 2 * self._every
+            self._table, self._interval, self._warm_at = table, MIN_INTERVAL_S, np.inf
+            self._timeline = self._recent = [_Snapshot(table.began, np.zeros_like(table.spent))]
+        snapshot = _Snapshot(now, table.spent.copy())
+        if table.spent[:, :CPU].any():
+            self._warm_at = min(self._warm_at, now + WARMUP_S)
+        # Keep the previous snapshot even if one step takes longer than the window.
+        self._recent = [*(m for m in self._recent[:-1] if m.time >= now - RECENT_S), self._recent[-1], snapshot]
+        if now >= self._timeline[-1].time + self._interval:
+            self._timeline = [*self._timeline, snapshot]
+        if len(self._timeline) > self.capacity:
+            self._timeline, self._interval = self._timeline[::2], 2 * self._interval
 
     def to_json(self, now: float, began: float) -> dict[str, Any] | None:
-        """Seconds and bytes by rank; None where nothing is known.
+        """Summarize the usage per rank, or return None if no worker has reported yet.
 
-        recent and total: see `shares`. cpu: seconds of processor time, of the recent ones. course: for each worker a
-        digit an interval, from 0 for one that only waits to 9 for one that is always busy; they end at
-        course_times, in seconds since the fit `began`.
+        "recent" and "total" come from `split_time`. "steady" says whether the recent window excludes warm-up and is
+        long enough to diagnose. "cpu" holds recent CPU seconds. "course" has one digit per worker and interval, from 0
+        (waiting) to 9 (busy); "course_times" holds the interval bounds in seconds since `began`.
         """
         table = self._table
         if table is None or not table.spent[:, :CPU].any():
             return None
-        first, last = self._recent[0], _Mark(now, table.spent)
-        spent, passed = last.spent - first.spent, max(last.time - first.time, 1e-9)
-        busy = [_busy(after.spent - before.spent) for before, after in pairwise(self._course)]
+        warm = [m for m in self._recent if self._warm_at <= m.time <= now - MIN_STEADY_S]
+        first, last = (warm or self._recent)[0], _Snapshot(now, table.spent)
+        spent, elapsed = last.spent - first.spent, max(last.time - first.time, 1e-9)
+        busy = [_utilization_digits(after.spent - before.spent) for before, after in pairwise(self._timeline)]
         digits = np.stack(busy, axis=1) if busy else np.zeros((len(table.spent), 0), np.int64)
         return {
             "places": table.places,
-            "recent": shares(spent),
-            "total": shares(table.spent),
-            "recent_s": round(passed, 3),
-            "cpu": _listed(spent[:, CPU]),
-            "sent_per_s": _listed(spent[:, SENT] / passed, 0),
-            "memory": _listed(table.spent[:, MEMORY], 0),
+            "steady": bool(warm),
+            "recent": split_time(spent),
+            "total": split_time(table.spent),
+            "recent_s": round(elapsed, 3),
+            "cpu": _round_to_list(spent[:, CPU]),
+            "sent_per_s": _round_to_list(spent[:, SENT] / elapsed, 0),
+            "memory": _round_to_list(table.spent[:, MEMORY], 0),
             "course": ["".join(map(str, row)) for row in digits.tolist()],
-            "course_times": _listed(np.array([mark.time - began for mark in self._course]), 1),
+            "course_times": _round_to_list(np.array([snapshot.time - began for snapshot in self._timeline]), 1),
         }
 
 
-def shares(spent: Array) -> dict[str, list[float]]:
-    """Seconds (P, ...) that ranks have spent -> "data", "compute", "communication" and "waiting", each by rank.
+def split_time(spent: Array) -> dict[str, list[float]]:
+    """Split usage (ranks, fields) into per-rank seconds of "data", "compute", "communication" and "waiting".
 
-    Communication is the least time that any rank that trains has spent on others; what they spent beyond it is waiting.
+    Communication is the shortest time that any training rank was blocked on its peers. Any excess counts as waiting.
     """
     exposed, trains = spent[:, EXPOSED], spent[:, : EXPOSED + 1].any(axis=1)
-    least = np.minimum(exposed, exposed[trains].min(initial=np.inf))
-    columns = {"data": spent[:, DATA], "compute": spent[:, COMPUTE], "communication": least, "waiting": exposed - least}
-    return {name: _listed(column) for name, column in columns.items()}
+    communication = np.minimum(exposed, exposed[trains].min(initial=np.inf))
+    columns = {
+        "data": spent[:, DATA],
+        "compute": spent[:, COMPUTE],
+        "communication": communication,
+        "waiting": exposed - communication,
+    }
+    return {name: _round_to_list(column) for name, column in columns.items()}
 
 
-def _busy(spent: Array) -> Array:
-    """The share of their time that workers were busy, in tenths: 0 to 9."""
+def _utilization_digits(spent: Array) -> Array:
+    """Return each worker's utilization as a digit from 0 to 9."""
     own = spent[:, DATA] + spent[:, COMPUTE]
     share = own / np.maximum(own + spent[:, EXPOSED], 1e-9)
     return np.asarray(np.clip(10 * share, 0, 9), np.int64)
 
 
-def _listed(values: Array, digits: int = 3) -> list[float]:
-    found: list[float] = np.round(values, digits).tolist()
-    return found
+def _round_to_list(values: Array, digits: int = 3) -> list[float]:
+    rounded: list[float] = np.round(values, digits).tolist()
+    return rounded

@@ -1,6 +1,6 @@
-"""The jobs as people start them: spark-submit, its exit codes, what it prints and what it leaves behind.
+"""Exit codes, output and files of the scripts in jobs/, run through spark-submit.
 
-spark-submit sends all that a Python job writes, to stderr too, to its own stdout.
+spark-submit merges the stderr of a Python job into its own stdout.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ Submit = Callable[..., subprocess.CompletedProcess[str]]
 
 @pytest.fixture
 def submit(tmp_path: Path) -> Submit:
-    """Runs a job from a folder of its own."""
+    """Return a function that runs a job in a temporary folder."""
 
     def run(job: str, *args: object, options: tuple[str, ...] = ()) -> subprocess.CompletedProcess[str]:
         command = [*SUBMIT, *options, str(ROOT / "jobs" / f"{job}.py"), *map(str, args)]
@@ -43,7 +43,7 @@ def submit(tmp_path: Path) -> Submit:
 
 @pytest.fixture(scope="module")
 def trained(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder of a model that `train.py` wrote, with what it printed in `out.txt` beside it."""
+    """Run train.py and return the folder with its `model` and its console output, `out.txt`."""
     folder = tmp_path_factory.mktemp("trained")
     overrides = [*QUICK, f"output.model={folder}/model", f"output.history={folder}/history.csv"]
     sets = [part for override in overrides for part in ("--set", override)]
@@ -54,7 +54,7 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def test_train_prints_and_writes_what_a_user_needs(trained: Path) -> None:
+def test_train_prints_metrics_and_writes_the_model(trained: Path) -> None:
     out = (trained / "out.txt").read_text()
     assert "multiply-adds" in out
     assert "forward" in out
@@ -73,8 +73,8 @@ def test_train_prints_and_writes_what_a_user_needs(trained: Path) -> None:
     assert (trained / "history.csv").read_text().count("\n") == 4
 
 
-def test_evaluate_prints_the_figures_that_training_ended_with(trained: Path) -> None:
-    """Started by the environment's Python alone, in a shell that knows nothing of the environment."""
+def test_evaluate_reproduces_the_test_metrics(trained: Path) -> None:
+    """Runs with plain Python, without activating the virtual environment."""
     command = [
         sys.executable,
         str(ROOT / "jobs/evaluate.py"),
@@ -84,13 +84,13 @@ def test_evaluate_prints_the_figures_that_training_ended_with(trained: Path) -> 
     env = {name: value for name, value in environment(PATH="/usr/bin:/bin").items() if name != "PYSPARK_PYTHON"}
     done = subprocess.run(command, cwd=trained, env=env, capture_output=True, text=True, timeout=800)
     assert done.returncode == 0, done.stderr
-    figures = dict(line.split() for line in done.stdout.splitlines() if line.count(" ") == 1)
+    printed = dict(line.split() for line in done.stdout.splitlines() if line.count(" ") == 1)
     metrics = json.loads((trained / "model/metrics.json").read_text())
-    assert float(figures["accuracy"]) == pytest.approx(metrics["test.accuracy"], abs=1e-5)
+    assert float(printed["accuracy"]) == pytest.approx(metrics["test.accuracy"], abs=1e-5)
 
 
 def test_predict_adds_two_columns(trained: Path, submit: Submit, tmp_path: Path) -> None:
-    data, out = ROOT / "data/digits/test.parquet", tmp_path / "scored"
+    data, out = ROOT / "data/digits/test.parquet", tmp_path / "scored.csv"  # the script always defaults to Parquet
     done = submit("predict", trained / "model", data, out)
     assert done.returncode == 0, done.stderr
     scored = pq.read_table(out)
@@ -108,7 +108,9 @@ def test_predict_adds_two_columns(trained: Path, submit: Submit, tmp_path: Path)
         ('data.features=["pixel"]', 3, "column 'pixel' is not in the data. Did you mean 'pixels'?"),
     ],
 )
-def test_mistakes_are_one_message(submit: Submit, override: str, code: int, message: str) -> None:
+def test_user_errors_print_one_message_without_a_traceback(
+    submit: Submit, override: str, code: int, message: str
+) -> None:
     done = submit("train", ROOT / "conf/digits.toml", "--set", override, "--set", "output.model=model")
     assert done.returncode == code, done.stdout
     errors = [line for line in done.stdout.splitlines() if line.startswith("error: ")]
@@ -139,7 +141,7 @@ def interrupt(command: list[str], folder: Path, when: str) -> None:
             raise
 
 
-def test_ctrl_c_leaves_a_checkpoint_and_the_same_command_goes_on(tmp_path: Path) -> None:
+def test_interrupted_job_resumes_from_its_checkpoint(tmp_path: Path) -> None:
     sets = ["training.epochs=4", "training.batch_size=128", f"checkpoint.folder={tmp_path}/checkpoints"]
     arguments = [part for s in [*sets, f"output.model={tmp_path}/model"] for part in ("--set", s)]
     command = [*SUBMIT, str(ROOT / "jobs/train.py"), str(ROOT / "conf/digits.toml"), *arguments]
@@ -154,8 +156,8 @@ def test_ctrl_c_leaves_a_checkpoint_and_the_same_command_goes_on(tmp_path: Path)
     assert [record["epoch"] for record in history] == [1, 2, 3, 4]
 
 
-def test_ctrl_c_stops_processes_after_the_update_at_hand(tmp_path: Path) -> None:
-    """The signal goes to all of them, and the driver alone heeds it."""
+def test_ctrl_c_stops_worker_processes_after_the_current_step(tmp_path: Path) -> None:
+    """Every process receives the signal, but only the driver acts on it."""
     sets = ["training.epochs=100000", "checkpoint.every_epochs=100000", f"checkpoint.folder={tmp_path}/checkpoints"]
     sets += ['training.master="processes"', "training.workers=2", f"output.model={tmp_path}/model"]
     arguments = [part for s in sets for part in ("--set", s)]
@@ -166,8 +168,8 @@ def test_ctrl_c_stops_processes_after_the_update_at_hand(tmp_path: Path) -> None
     assert json.loads((kept / "state.json").read_text())["run"]["step"] > 0
 
 
-def test_ctrl_c_while_the_workers_are_among_themselves_leaves_their_last_epoch(tmp_path: Path) -> None:
-    """The stage ends with the JVM. What the driver has of it goes into a checkpoint, though none was due."""
+def test_ctrl_c_during_allreduce_checkpoints_the_last_epoch(tmp_path: Path) -> None:
+    """Ctrl-C also kills the JVM, so the driver checkpoints the last state it received."""
     sets = ["training.epochs=100000", "checkpoint.every_epochs=100000", f"checkpoint.folder={tmp_path}/checkpoints"]
     arguments = [part for s in [*sets, f"output.model={tmp_path}/model"] for part in ("--set", s)]
     interrupt(
@@ -176,24 +178,24 @@ def test_ctrl_c_while_the_workers_are_among_themselves_leaves_their_last_epoch(t
         r"epoch +([2-9]|\d\d+)[ /]",
     )
     deadline = time.monotonic() + 300
-    while not (found := list((tmp_path / "checkpoints").glob("step-*"))) and time.monotonic() < deadline:
+    while not (checkpoints := list((tmp_path / "checkpoints").glob("step-*"))) and time.monotonic() < deadline:
         time.sleep(0.05)  # the driver outlives the JVM
-    (checkpoint,) = found
+    (checkpoint,) = checkpoints
     state = json.loads((checkpoint / "state.json").read_text())
     assert state["stop_reason"] == "interrupted"
     assert state["run"]["epoch"] == len(state["history"]) >= 2
     assert not (tmp_path / "model").exists()
 
 
-def test_a_search_goes_on_after_ctrl_c(tmp_path: Path) -> None:
-    """Without Spark, which takes longer to start than all the rest."""
+def test_search_resumes_after_ctrl_c(tmp_path: Path) -> None:
+    """Runs without Spark to save its startup time."""
     sets = ["training.epochs=1", "training.master=threads", "tune.slots=1", "tune.space.model.hidden=[8]"]
     sets += ['tune.sampler={ name = "random", trials = 9 }', f"tune.folder={tmp_path}/search", "model.hidden=8"]
     arguments = [part for s in [*sets, f"output.model={tmp_path}/model"] for part in ("--set", s)]
     command = [sys.executable, str(ROOT / "jobs/tune.py"), str(ROOT / "conf/income-tune.toml"), *arguments]
     interrupt(command, tmp_path, "trial 1 ")
     before = (tmp_path / "out.txt").read_text()
-    assert f"stopped; the same command goes on from {tmp_path}/search" in before
+    assert f"stopped; run the same command to resume from {tmp_path}/search" in before
     assert not (tmp_path / "model").exists()
     done = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=800)
     assert done.returncode == 0, done.stdout
@@ -226,8 +228,8 @@ print("rows", model.transform(df).count(), sparkdl.__file__)
 """
 
 
-def test_a_layer_of_the_main_script_and_a_package_shipped_as_an_archive(tmp_path: Path) -> None:
-    """The archive is what `make dist` builds; the interpreter has no other sparkdl."""
+def test_custom_layer_trains_with_the_package_shipped_as_a_zip(tmp_path: Path) -> None:
+    """The archive takes precedence over any installed sparkdl."""
     archive = shutil.make_archive(str(tmp_path / "sparkdl"), "zip", ROOT, "sparkdl")
     (tmp_path / "script.py").write_text(MAIN)
     command = [*SUBMIT, "--py-files", archive, "script.py"]

@@ -1,4 +1,4 @@
-"""The examples for schedulers: each is held against its scheduler where that is installed."""
+"""Validate the scheduler examples with the Kubernetes client and Airflow."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ SCHEDULES = ROOT / "docs" / "schedule"
 
 
 def test_the_cron_job_fits_kubernetes_schema() -> None:
-    """Read into the client's classes and written again, nothing is lost, as an unknown key would be."""
+    """A round trip through the client's classes would drop any unknown key."""
     client = pytest.importorskip("kubernetes.client")
     yaml = pytest.importorskip("yaml")
-    table = yaml.safe_load((SCHEDULES / "cronjob.yaml").read_text())
+    manifest = yaml.safe_load((SCHEDULES / "cronjob.yaml").read_text())
     api = client.ApiClient()
-    read = api.deserialize(json.dumps(table), "V1CronJob", "application/json")
-    assert api.sanitize_for_serialization(read) == table
+    parsed = api.deserialize(json.dumps(manifest), "V1CronJob", "application/json")
+    assert api.sanitize_for_serialization(parsed) == manifest
 
 
-def test_the_dag_runs_a_night(tmp_path: Path) -> None:
-    """Airflow has an environment of its own, as on a real machine; spark-submit is what it finds on the PATH."""
+def test_airflow_dag_completes_a_retraining_run(tmp_path: Path) -> None:
+    """Airflow runs in its own environment and finds the command on the PATH."""
     python = ROOT / ".venv-airflow" / "bin" / "python"
     if not python.exists():
         pytest.skip(".ci/heavy_packages has not installed Airflow")
@@ -41,6 +41,6 @@ def test_the_dag_runs_a_night(tmp_path: Path) -> None:
         OPTIONS=f"--set registry.path={tmp_path} --set lake.since=2013-01-30 --set training.epochs=1",
     )
     for command in (["-m", "airflow", "db", "migrate"], [str(SCHEDULES / "airflow_flights.py"), "2013-02-02"]):
-        done = subprocess.run([python, *command], env=env, check=False, capture_output=True, text=True)
+        done = subprocess.run([python, *command], env=env, check=False, capture_output=True, text=True, timeout=800)
         assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
     assert (tmp_path / "flights/nights/2013-02-01-1.json").exists()

@@ -1,10 +1,11 @@
-"""A model on one page, as a file that needs nothing else: how it was trained, and how it does."""
+"""Self-contained HTML report of a model's training and evaluation."""
 
 from __future__ import annotations
 
 import html
 import logging
 import math
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -15,9 +16,9 @@ from sparkdl.api._filesystem import files_at
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.error_analysis import judged, sampled
 from sparkdl.api.inspection.importance import permutation_importance
-from sparkdl.dashboard.about import described_fit
-from sparkdl.dashboard.collector import past_fit
-from sparkdl.dashboard.page import page
+from sparkdl.dashboard.collector import record_from_history
+from sparkdl.dashboard.metadata import describe_fit
+from sparkdl.dashboard.page import render_page
 from sparkdl.errors import ConfigError
 from sparkdl.train import History
 
@@ -25,25 +26,34 @@ __all__ = ["ModelReport", "report_of"]
 
 log = logging.getLogger(__name__)
 
-PASSES = 200_000  # rows that go through the network to find out how important columns are
+IMPORTANCE_ROW_BUDGET = 200_000  # total rows scored for permutation importance
 
 
 @dataclass(frozen=True)
 class ModelReport:
-    """A page about one or several fits. In a notebook it shows itself.
+    """An HTML report of one or more fits. It renders inline in a notebook.
 
-    fits: records as the live page shows them, those of models with an "evaluation".
+    Attributes:
+        fits: One dashboard record per fit, with an "evaluation" entry if the model was evaluated on data.
     """
 
     fits: tuple[Mapping[str, Any], ...]
 
     @property
     def html(self) -> str:
-        """The page, whole in one text."""
-        return page({"fits": self.fits})
+        """The report as a self-contained HTML document."""
+        return render_page({"fits": self.fits})
 
-    def save(self, path: str) -> None:
-        """Write the page as an HTML file: to a disk, or to any store that the active Spark session reaches."""
+    def save(self, path: str | os.PathLike[str]) -> None:
+        """Write the report to an HTML file, replacing any existing file.
+
+        Args:
+            path: Local path or storage URL.
+
+        Raises:
+            OSError: If the file cannot be written.
+        """
+        path = os.fspath(path)
         files_at(path).write_bytes(path, self.html.encode())
 
     def _repr_html_(self) -> str:
@@ -51,25 +61,28 @@ class ModelReport:
 
 
 def report_of(scorer: Scorer, history: History, record: Mapping[str, Any] | None, data: Any) -> ModelReport:
-    """The report of one model; see `TrainedModel.report`."""
+    """Build the report of one model. See `TrainedModel.report`."""
     if record is None:
-        about = described_fit(scorer.model, scorer.data, {})
-        record = past_fit(scorer.data.spec.label or "", history, about)
+        about = describe_fit(scorer.model, scorer.data, {})
+        record = record_from_history(scorer.data.spec.label or "", history, about)
     if data is not None:
         table = sampled(scorer, data)
-        record = {**record, "evaluation": judged(scorer, table) | {"importance": _importance(scorer, table)}}
+        record = {**record, "evaluation": judged(scorer, table) | {"importance": _compute_importance(scorer, table)}}
     return ModelReport((record,))
 
 
-def _importance(scorer: Scorer, table: pa.Table) -> dict[str, Any] | None:
-    """What each column of a table tells; None for images and the like."""
+def _compute_importance(scorer: Scorer, table: pa.Table) -> dict[str, Any] | None:
+    """Compute permutation feature importance, or return None for non-tabular inputs such as images."""
     columns, repeats = max(len(scorer.data.spec.features), math.prod(scorer.data.shape)), 3
-    rows = min(table.num_rows, PASSES // (columns * repeats))
+    rows = min(table.num_rows, IMPORTANCE_ROW_BUDGET // (columns * repeats))
     if rows < 1 or table.num_rows < 2:
         return None
     try:
-        found = permutation_importance(scorer, table, None, repeats, rows, 0, 1)
+        importance = permutation_importance(scorer, table, None, repeats, rows, 0, 1)
     except (ConfigError, ValueError) as e:
-        log.info("no importance of columns: %s", e)
+        log.info("skipping feature importance: %s", e)
         return None
-    return {"metric": found.metric, "columns": [(name, round(mean, 6)) for name, mean, _ in found.rows()[:30]]}
+    return {
+        "metric": importance.metric,
+        "columns": [(name, round(mean, 6)) for name, mean, _ in importance.rows()[:30]],
+    }

@@ -1,4 +1,4 @@
-"""What shows a fit to people: its progress where they look, and its live page."""
+"""Attach progress output and the dashboard to a fit."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ __all__ = ["FitDisplay"]
 
 
 class FitDisplay:
-    """A context for one fit, whose `callbacks` are those of the user and what shows the fit.
+    """Context manager that adds progress and dashboard callbacks to the user's `callbacks` for one fit.
 
-    The page listens from when its address is told, or where the user has named one: a hundred fits on threads of a
-    search open one port, and a service whose fits take a second none.
+    The dashboard opens its port only when its URL is printed or an address is configured, so short, quiet fits open
+    none.
     """
 
     def __init__(self, callbacks: Sequence[Callback], training: Training | None, name: str) -> None:
@@ -35,22 +35,22 @@ class FitDisplay:
     def __enter__(self) -> Self:
         self._stack.enter_context(self._progress)
         self._stack.enter_context(self.collector)
-        place = listening_at(self._setting)
-        if place is not None:
+        address = listening_at(self._setting)
+        if address is not None:
             if board.is_open:
                 board.add(self.collector)
-            line = partial(self._opened, *place)
+            line = partial(self._open_dashboard, *address)
             if self._setting is not True:
-                line = partial(str, line())  # now, whether anybody is told or not
+                line = partial(str, line())  # a configured address opens even if progress is quiet
             self._progress.announce(line)
         return self
 
     def __exit__(self, *error: object) -> None:
         self._stack.__exit__(*error)  # type: ignore[arg-type]
 
-    def _opened(self, host: str, port: int) -> str:
-        """Open the page; what to say of it: in a notebook, where each cell has its output, every time."""
+    def _open_dashboard(self, host: str, port: int) -> str:
+        """Start the dashboard and return the line with its URL: once per process, or once per fit in a notebook."""
         board.add(self.collector)
         url, new = board.serve(host, port)
-        told = new or (in_notebook() and threading.current_thread() is threading.main_thread())
-        return f"live page: {url}" if url and told else ""
+        show_url = new or (in_notebook() and threading.current_thread() is threading.main_thread())
+        return f"dashboard: {url}" if url and show_url else ""

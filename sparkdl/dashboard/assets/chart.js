@@ -1,4 +1,4 @@
-// A chart of lines over one axis, which all charts of the page have in common: the pointer in one shows in all.
+// Line charts. They share the x axis, so hovering over one shows a cursor in all.
 
 const MARGIN = { left: 46, right: 12, top: 10, bottom: 22 };
 const charts = new Set();
@@ -14,25 +14,25 @@ function ticks(low, high, count) {
   const raw = (high - low) / count || 1;
   const power = 10 ** Math.floor(Math.log10(raw));
   const step = [1, 2, 5, 10].map((factor) => factor * power).find((size) => size >= raw * 0.999);
-  const found = [];
-  for (let i = Math.ceil(low / step - 1e-6); i * step <= high + step * 1e-6; i++) found.push(Number((i * step).toPrecision(12)));
-  return found;
+  const items = [];
+  for (let i = Math.ceil(low / step - 1e-6); i * step <= high + step * 1e-6; i++) items.push(Number((i * step).toPrecision(12)));
+  return items;
 }
 
-/** Lines over x. Each has a name, a class, x and y, and may have low and high: a band around it. */
+/** A chart of series {name, kind (CSS class), x, y}, with an optional band from `low` to `high`. */
 class LineChart {
-  constructor(label, { unit = figure, zero = false, height = 190 } = {}) {
+  constructor(label, { unit = formatNumber, zero = false, height = 190 } = {}) {
     Object.assign(this, { label, unit, zero, height, lines: [], xTitle: "" });
     this.drawing = s("svg", { role: "img", pointermove: (e) => this.moved(e), pointerleave: () => pointAt(null) });
     this.legend = h("div", { class: "legend" });
     this.root = h("figure", { class: "chart" }, h("figcaption", {}, h("b", {}, label), this.legend), this.drawing);
-    // Drawn in the next frame: a browser complains where an observer changes what it observes.
+    // Redraw in the next frame to avoid a ResizeObserver loop error.
     new ResizeObserver(() => requestAnimationFrame(() => this.root.clientWidth !== this.width && this.draw())).observe(this.root);
     charts.add(this);
   }
 
   show(lines, xTitle) {
-    this.lines = lines.filter((line) => line.y.some(known));
+    this.lines = lines.filter((line) => line.y.some(isNumber));
     this.xTitle = xTitle;
     this.root.hidden = !this.lines.length;
     this.draw();
@@ -43,9 +43,9 @@ class LineChart {
     if (!width || !this.lines.length) return;
     const { left, right, top, bottom } = MARGIN;
     const xs = this.lines.flatMap((line) => line.x);
-    const ys = this.lines.flatMap((line) => line.y.filter(known));
+    const ys = this.lines.flatMap((line) => line.y.filter(isNumber));
     const [x0, x1] = [Math.min(...xs, Infinity), Math.max(...xs)];
-    let [y0, y1] = inner(ys);
+    let [y0, y1] = robustRange(ys);
     if (this.zero) y0 = 0;
     if (y0 === y1) [y0, y1] = [y0 - (Math.abs(y0) || 1) * 0.1, y1 + (Math.abs(y1) || 1) * 0.1];
     const marks = ticks(y0, y1, 4);
@@ -58,30 +58,30 @@ class LineChart {
       s("line", { class: "grid", x1: left, x2: width - right, y1: this.y(value), y2: this.y(value) }),
       s("text", { x: left - 6, y: this.y(value) + 4, "text-anchor": "end" }, this.unit(value)),
     ]);
-    const dates = ticks(x0, x1, Math.min(8, width / 90)).map((value) =>
-      s("text", { x: this.x(value), y: this.height - 5, "text-anchor": "middle" }, figure(value)),
+    const xLabels = ticks(x0, x1, Math.min(8, width / 90)).map((value) =>
+      s("text", { x: this.x(value), y: this.height - 5, "text-anchor": "middle" }, formatNumber(value)),
     );
     this.pointer = s("g", { class: "pointer" });
     this.drawing.setAttribute("viewBox", `0 0 ${width} ${this.height}`);
     this.drawing.setAttribute("aria-label", `${this.label} over ${this.xTitle}`);
-    this.drawing.replaceChildren(...grid.flat(), ...dates, ...this.lines.flatMap((line) => this.drawLine(line)), this.pointer);
+    this.drawing.replaceChildren(...grid.flat(), ...xLabels, ...this.lines.flatMap((line) => this.drawLine(line)), this.pointer);
     this.drawPointer();
   }
 
   drawLine({ kind, x, y, low, high, dots }) {
-    const at = x.map((value, i) => (known(y[i]) ? `${this.x(value).toFixed(1)},${this.y(y[i]).toFixed(1)}` : null));
+    const at = x.map((value, i) => (isNumber(y[i]) ? `${this.x(value).toFixed(1)},${this.y(y[i]).toFixed(1)}` : null));
     const path = at.map((point, i) => (point ? `${at[i - 1] ? "L" : "M"}${point}` : "")).join("");
-    const found = [s("path", { class: `line ${kind}`, d: path })];
+    const items = [s("path", { class: `line ${kind}`, d: path })];
     if (low) {
-      const there = x.map((_, i) => i).filter((i) => known(low[i]) && known(high[i]));
+      const present = x.map((_, i) => i).filter((i) => isNumber(low[i]) && isNumber(high[i]));
       const edge = (ends, order) => order.map((i) => `${this.x(x[i]).toFixed(1)},${this.y(ends[i]).toFixed(1)}`);
-      const points = [...edge(high, there), ...edge(low, [...there].reverse())].join(" ");
-      found.unshift(s("polygon", { class: `band ${kind}`, points }));
+      const points = [...edge(high, present), ...edge(low, [...present].reverse())].join(" ");
+      items.unshift(s("polygon", { class: `band ${kind}`, points }));
     }
     if (dots && x.length <= 60) {
-      found.push(...at.filter(Boolean).map((point) => s("circle", { class: `dot ${kind}`, r: 3, cx: point.split(",")[0], cy: point.split(",")[1] })));
+      items.push(...at.filter(Boolean).map((point) => s("circle", { class: `dot ${kind}`, r: 3, cx: point.split(",")[0], cy: point.split(",")[1] })));
     }
-    return found;
+    return items;
   }
 
   moved(event) {
@@ -89,37 +89,37 @@ class LineChart {
     pointAt(this.from(((event.clientX - box.left) / box.width) * this.root.clientWidth));
   }
 
-  /** The values under the pointer, or the last ones, in the legend; and a mark at each in the chart. */
+  /** Show the hovered values (or the latest ones) in the legend, and mark them in the chart. */
   drawPointer() {
     if (!this.pointer) return;
-    const found = this.lines.map((line) => {
-      const i = pointed === null ? line.y.findLastIndex(known) : nearest(line.x, pointed);
+    const items = this.lines.map((line) => {
+      const i = pointed === null ? line.y.findLastIndex(isNumber) : nearest(line.x, pointed);
       return { ...line, at: line.x[i], value: line.y[i] };
     });
     const shown = (line) => [h("i", { class: line.kind }), `${line.name} `, h("b", {}, this.unit(line.value))];
-    const told = found.length > 6 ? found.filter((line) => line.kind !== "other") : found;
-    this.legend.replaceChildren(...told.map((line) => h("span", {}, shown(line))));
+    const labeled = items.length > 6 ? items.filter((line) => line.kind !== "other") : items;
+    this.legend.replaceChildren(...labeled.map((line) => h("span", {}, shown(line))));
     this.pointer.replaceChildren();
     if (pointed === null) return;
-    const x = this.x(found[0].at);
-    const where = `${this.xTitle} ${figure(found[0].at)}`;
+    const x = this.x(items[0].at);
+    const where = `${this.xTitle} ${formatNumber(items[0].at)}`;
     this.pointer.append(s("line", { x1: x, x2: x, y1: MARGIN.top, y2: this.height - MARGIN.bottom }));
-    for (const line of found.filter((each) => known(each.value))) {
+    for (const line of items.filter((each) => isNumber(each.value))) {
       this.pointer.append(s("circle", { class: line.kind, cx: this.x(line.at), cy: this.y(line.value), r: 4 }));
     }
     this.legend.prepend(h("span", { class: "soft" }, where));
   }
 }
 
-/** The limits of values without the few that lie far out: a first loss in the thousands must not flatten the rest. */
-function inner(values) {
+/** Return the y range without high outliers, so that a huge initial loss does not flatten the curve. */
+function robustRange(values) {
   const sorted = Float64Array.from(values).sort();
   const [low, high] = [sorted[0], sorted[sorted.length - 1]];
   const usual = sorted[Math.floor(sorted.length * 0.98)];
   return [low, high - low > 4 * (usual - low) && usual > low ? usual : high];
 }
 
-/** The index of the value next to x in ascending values. */
+/** Return the index of the value closest to x in a sorted array. */
 function nearest(values, x) {
   let [low, high] = [0, values.length - 1];
   while (high - low > 1) {

@@ -1,8 +1,8 @@
 "use strict";
 
-// Elements and figures. What comes from data is set as text, and never read as HTML.
+// DOM and formatting helpers. Data is always inserted as text, never parsed as HTML.
 
-function made(element, attributes, children) {
+function populate(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) {
     if (typeof value === "function") element.addEventListener(name, value);
     else if (value !== null && value !== undefined && value !== false) element.setAttribute(name, value);
@@ -11,30 +11,30 @@ function made(element, attributes, children) {
   return element;
 }
 
-/** An HTML element. Attributes that are functions listen to the event of their name. */
+/** Create an HTML element. Function-valued attributes become event listeners. */
 function h(tag, attributes = {}, ...children) {
-  return made(document.createElement(tag), attributes, children);
+  return populate(document.createElement(tag), attributes, children);
 }
 
-/** An SVG element. */
+/** Create an SVG element. */
 function s(tag, attributes = {}, ...children) {
-  return made(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
+  return populate(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 }
 
-const known = (value) => typeof value === "number" && Number.isFinite(value);
+const isNumber = (value) => typeof value === "number" && Number.isFinite(value);
 
-/** A number with four digits that count. */
-function figure(value) {
-  if (!known(value)) return "–";
+/** Format a number with four significant digits. */
+function formatNumber(value) {
+  if (!isNumber(value)) return "–";
   const size = Math.abs(value);
   if (size >= 1e4 && size < 1e15) return Math.round(value).toLocaleString("en");
   if (size !== 0 && size < 1e-3) return Number(value.toPrecision(3)).toExponential().replaceAll("-", "−");
   return Number.isInteger(value) ? String(value) : String(Number(value.toPrecision(4)));
 }
 
-/** Seconds for people: 8.2 s, 4 min 10 s, 3 h 05 min, 2 days 4 h. */
-function duration(seconds) {
-  if (!known(seconds)) return "–";
+/** Format a duration: 8.2 s, 4 min 10 s, 3 h 05 min, 2 days 4 h. */
+function formatDuration(seconds) {
+  if (!isNumber(seconds)) return "–";
   if (seconds < 10) return `${seconds.toFixed(1)} s`;
   const [s, m, hours] = [Math.round(seconds), Math.round(seconds / 60), Math.round(seconds / 3600)];
   if (s < 60) return `${s} s`;
@@ -43,5 +43,7 @@ function duration(seconds) {
   return `${Math.floor(hours / 24)} ${hours < 48 ? "day" : "days"} ${hours % 24} h`;
 }
 
-/** A name of a figure as a title: val_top_5 -> validation top 5. */
+const capitalize = (text) => (/^(auc|r?mse|mae|r2)$/.test(text) ? text.toUpperCase() : text.charAt(0).toUpperCase() + text.slice(1));
+
+/** Turn a metric name into a label: val_top_5 -> validation top 5. */
 const title = (name) => name.replace(/^val_/, "validation ").replaceAll("_", " ");

@@ -1,13 +1,13 @@
-// How a model does on labelled rows: what it confuses, how sure it is, what it goes by, and where it is most wrong.
+// Evaluation panels: confusion matrix, calibration, feature importance and worst predictions.
 
-/** Counts by actual class (lines) and predicted class (columns), shaded by their share of the line. */
+/** Counts by actual class (rows) and predicted class (columns), shaded by row fraction. */
 function confusionTable({ classes, confusion }) {
   const line = (counts, i) => {
     const all = counts.reduce((sum, count) => sum + count, 0);
     return h("tr", {}, h("th", { scope: "row" }, classes[i]), counts.map((count, j) => {
       const share = all ? count / all : 0;
       const kind = i === j ? "right" : "wrong";
-      const text = `${count} of ${all} rows of ${classes[i]} were taken for ${classes[j]}`;
+      const text = `${count} of ${all} rows of ${classes[i]} were predicted as ${classes[j]}`;
       return h("td", { class: kind, title: text, style: `--share:${Math.round(100 * Math.sqrt(share))}%` }, count || "");
     }));
   };
@@ -15,41 +15,43 @@ function confusionTable({ classes, confusion }) {
   return h("table", { class: "confusion" }, h("thead", {}, head), h("tbody", {}, confusion.map(line)));
 }
 
-/** A square with its diagonal, and points [x, y, rows] on it. */
+/** Plot points [x, y, rows] against the ideal diagonal. */
 function squareChart(points, [low, high], xTitle, yTitle, joined) {
-  const [size, edge] = [230, 40];
+  const [size, edge] = [230, 62];
   const at = (value) => ((value - low) / (high - low || 1)) * size;
   const dots = points.map(([x, y, rows]) => s("circle", { class: "a", cx: edge + at(x), cy: size - at(y) + 8, r: joined ? 4 : 2.5, opacity: joined ? 1 : 0.5 },
-    s("title", {}, `${xTitle} ${figure(x)}, ${yTitle} ${figure(y)}${rows ? `, ${rows} rows` : ""}`)));
+    s("title", {}, `${xTitle} ${formatNumber(x)}, ${yTitle} ${formatNumber(y)}${rows ? `, ${rows} rows` : ""}`)));
   const scale = ticks(low, high, 4).map((value) => [
     s("line", { class: "grid", x1: edge, x2: edge + size, y1: size - at(value) + 8, y2: size - at(value) + 8 }),
-    s("text", { x: edge - 5, y: size - at(value) + 12, "text-anchor": "end" }, figure(value)),
-    s("text", { x: edge + at(value), y: size + 22, "text-anchor": "middle" }, figure(value)),
+    s("text", { x: edge - 5, y: size - at(value) + 12, "text-anchor": "end" }, formatNumber(value)),
+    s("text", { x: edge + at(value), y: size + 22, "text-anchor": "middle" }, formatNumber(value)),
   ]);
   const path = points.map(([x, y], i) => `${i ? "L" : "M"}${edge + at(x)},${size - at(y) + 8}`).join("");
   return s("svg", { class: "square", viewBox: `0 0 ${size + edge + 20} ${size + 44}`, role: "img", "aria-label": `${yTitle} by ${xTitle}` },
     scale, s("line", { class: "ideal", x1: edge, y1: size + 8, x2: edge + size, y2: 8 }),
     joined ? s("path", { class: "line a", d: path }) : "", dots,
-    s("text", { x: edge + size / 2, y: size + 38, "text-anchor": "middle" }, `${xTitle} → (up: ${yTitle})`));
+    s("text", { x: edge + size / 2, y: size + 38, "text-anchor": "middle" }, xTitle),
+    s("text", { transform: `translate(11 ${size / 2 + 8}) rotate(-90)`, "text-anchor": "middle" }, yTitle));
 }
 
 function importanceBars({ metric, columns }) {
   const most = Math.max(...columns.map(([, worse]) => worse), 1e-12);
   const row = ([name, worse]) => h("tr", {}, h("th", { scope: "row" }, name),
-    h("td", { class: "part" }, h("i", { class: "time", style: `width:${Math.max(0, (75 * worse) / most).toFixed(1)}%` }), figure(worse)));
-  return [h("p", { class: "soft" }, `By how much ${title(metric)} gets worse without what a column tells.`), h("table", { class: "importance" }, h("tbody", {}, columns.map(row)))];
+    h("td", { class: "part" }, h("i", { class: "time", style: `width:${Math.max(0, (75 * worse) / most).toFixed(1)}%` }), formatNumber(worse)));
+  return [h("p", { class: "soft" }, `How much ${title(metric)} worsens when the feature is shuffled.`), h("table", { class: "importance" }, h("tbody", {}, columns.map(row)))];
 }
 
 function mistakesList(mistakes) {
-  const said = (one) => [h("b", {}, typeof one.predicted === "number" ? figure(one.predicted) : one.predicted),
-    ` instead of ${typeof one.actual === "number" ? figure(one.actual) : one.actual}`, one.sure ? h("span", { class: "soft" }, ` ${Math.round(100 * one.sure)} % sure`) : ""];
+  const format = (value) => (typeof value === "number" ? formatNumber(value) : String(value));
+  const fields = (one) => [["Predicted", format(one.predicted)], ["Actual", format(one.actual)], ...(one.sure ? [["Confidence", `${Math.round(100 * one.sure)}%`]] : [])];
+  const caption = (one) => fields(one).map(([name, value]) => h("div", {}, h("span", { class: "soft" }, `${name}: `), value));
   if (mistakes[0].image) {
-    return h("div", { class: "pictures" }, mistakes.map((one) => h("figure", {}, h("img", { src: one.image, alt: "" }), h("figcaption", {}, said(one)))));
+    return h("div", { class: "pictures" }, mistakes.map((one) => h("figure", {}, h("img", { src: one.image, alt: "" }), h("figcaption", {}, caption(one)))));
   }
   const names = Object.keys(mistakes[0].row);
   return h("div", { class: "scroll tall" }, h("table", { class: "rows" },
-    h("thead", {}, h("tr", {}, h("th", {}, "predicted"), names.map((name) => h("th", { scope: "col" }, name)))),
-    h("tbody", {}, mistakes.map((one) => h("tr", {}, h("td", {}, said(one)), names.map((name) => h("td", {}, one.row[name])))))));
+    h("thead", {}, h("tr", {}, fields(mistakes[0]).map(([name]) => h("th", { scope: "col" }, name)), names.map((name) => h("th", { scope: "col" }, name)))),
+    h("tbody", {}, mistakes.map((one) => h("tr", {}, fields(one).map(([, value]) => h("td", {}, h("b", {}, value))), names.map((name) => h("td", {}, one.row[name])))))));
 }
 
 function evaluationPanel() {
@@ -58,23 +60,23 @@ function evaluationPanel() {
   return {
     root,
     show(fit) {
-      const found = fit.evaluation;
-      root.hidden = !found;
-      if (!found) return;
+      const evaluation = fit.evaluation;
+      root.hidden = !evaluation;
+      if (!evaluation) return;
       const parts = [];
-      if (found.confusion) parts.push(card("what is taken for what", h("div", { class: "scroll" }, confusionTable(found))));
-      if (found.calibration) {
-        parts.push(card("is it right when it is sure?", squareChart(found.calibration, [0, 1], "confidence", "share that is right", true)));
+      if (evaluation.confusion) parts.push(card("Confusion matrix", h("div", { class: "scroll" }, confusionTable(evaluation))));
+      if (evaluation.calibration) {
+        parts.push(card("Calibration", squareChart(evaluation.calibration, [0, 1], "Confidence", "Accuracy", true)));
       }
-      if (found.points) {
-        const values = found.points.flat();
-        const [half, nine] = found.off;
-        parts.push(card("predictions", squareChart(found.points, [Math.min(...values), Math.max(...values)], "value", "prediction", false),
-          h("p", { class: "soft" }, `Half of them are off by at most ${figure(half)}, nine of ten by at most ${figure(nine)}.`)));
+      if (evaluation.points) {
+        const values = evaluation.points.flat();
+        const [median, p90] = evaluation.off;
+        parts.push(card("Predicted vs. actual", squareChart(evaluation.points, [Math.min(...values), Math.max(...values)], "Actual", "Predicted", false),
+          h("p", { class: "soft" }, `Absolute error: median ${formatNumber(median)}, 90th percentile ${formatNumber(p90)}.`)));
       }
-      if (found.importance) parts.push(card("what it goes by", importanceBars(found.importance)));
-      if (found.mistakes?.length) parts.push(card("worst mistakes", mistakesList(found.mistakes)));
-      root.replaceChildren(h("p", { class: "soft" }, `Judged by ${found.rows.toLocaleString("en")} labelled rows.`), ...parts);
+      if (evaluation.importance) parts.push(card("Feature importance", importanceBars(evaluation.importance)));
+      if (evaluation.mistakes?.length) parts.push(card("Worst predictions", mistakesList(evaluation.mistakes)));
+      root.replaceChildren(h("p", { class: "soft" }, `Evaluated on ${evaluation.rows.toLocaleString("en")} labeled rows.`), ...parts);
     },
   };
 }

@@ -1,22 +1,24 @@
-// Shows the data that the page holds, or else asks the place that it comes from for them, again and again.
+// Render the embedded data of a report, or poll the server for a live dashboard.
 
-const PACE_S = 1, PATIENCE_S = 15; // between two questions; the longest time between two tries to reach a silent server
-let chosen = null; // the number of the fit that somebody has picked; else the first is shown
-const panels = [comparePanel((number) => { chosen = number; if (held) show(held); else ask(); }), headPanel(), remarksPanel(), chartsPanel(), workersPanel(), messagesPanel(), evaluationPanel(), networkPanel(), aboutPanel()];
-const held = JSON.parse(document.getElementById("data").textContent);
+const POLL_S = 1, MAX_POLL_S = 15; // polling interval, and its upper limit while the server is unreachable
+let chosen = null; // number of the selected fit; null shows the first
+const panels = [comparePanel((number) => { chosen = number; if (embedded) show(embedded); else poll(); }), headPanel(), diagnosticsPanel(), chartsPanel(), workersPanel(), messagesPanel(), evaluationPanel(), networkPanel(), aboutPanel()];
+const embedded = JSON.parse(document.getElementById("data").textContent);
 document.body.append(h("main", {}, panels.map((panel) => panel.root)));
+
+const pageTitle = () => (embedded ? "Training report" : "Training dashboard");
 
 function show(data, connection = "") {
   const fit = data.fits.find((each) => each.number === chosen && each.updates) || data.fits[0];
   if (!fit) return;
-  document.title = `${fit.status === "training" && fit.steps_per_epoch ? `${Math.floor((100 * fit.step) / (fit.epochs * fit.steps_per_epoch))} % ` : ""}${fit.name || "sparkdl"}`;
+  document.title = `${fit.status === "training" && fit.steps_per_epoch ? `${Math.floor((100 * fit.step) / (fit.epochs * fit.steps_per_epoch))} % ` : ""}${pageTitle()} – sparkdl`;
   for (const panel of panels) panel.show(fit, connection, data);
 }
 
-const abouts = new Map(); // what never changes of a fit, by its number
-let last = held, failures = 0, timer = null;
+const abouts = new Map(); // cached static metadata by fit number
+let last = embedded, failures = 0, timer = null;
 
-async function ask() {
+async function poll() {
   clearTimeout(timer);
   try {
     const query = new URLSearchParams(location.search);
@@ -36,12 +38,12 @@ async function ask() {
     failures += 1;
     if (last && failures > 1) show(last, "no connection");
   }
-  if (!document.hidden) timer = setTimeout(ask, 1000 * Math.min(PATIENCE_S, PACE_S * 2 ** failures));
+  if (!document.hidden) timer = setTimeout(poll, 1000 * Math.min(MAX_POLL_S, POLL_S * 2 ** failures));
 }
 
-if (held) show(held);
+if (embedded) show(embedded);
 else {
-  document.addEventListener("visibilitychange", () => document.hidden || ask());
-  window.addEventListener("online", ask);
-  ask();
+  document.addEventListener("visibilitychange", () => document.hidden || poll());
+  window.addEventListener("online", poll);
+  poll();
 }

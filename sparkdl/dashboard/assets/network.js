@@ -1,26 +1,26 @@
-// The network as a drawing: a line for each layer, with what it reads, how much there is to do, and how long that takes.
+// The network panel: one row per layer with its inputs, parameters, operations and measured time.
 
 const ROW = 24, LANE = 14;
-const counted = (value) => (value >= 1e9 ? `${(value / 1e9).toPrecision(3)} G` : value >= 1e6 ? `${(value / 1e6).toPrecision(3)} M` : value >= 1e4 ? `${(value / 1e3).toPrecision(3)} k` : value.toLocaleString("en"));
+const formatCount = (value) => (value >= 1e9 ? `${(value / 1e9).toPrecision(3)} G` : value >= 1e6 ? `${(value / 1e6).toPrecision(3)} M` : value >= 1e4 ? `${(value / 1e3).toPrecision(3)} k` : value.toLocaleString("en"));
 
-/** The lane of each layer, such that lines between layers cross no others: a lane is free once all have read it. */
+/** Assign each layer a lane so that edges do not overlap. A lane is freed after its last consumer. */
 function lanes(layers) {
   const uses = layers.map(() => 0);
   for (const { inputs } of layers) for (const source of inputs) uses[source] += 1;
-  const taken = [], found = [];
+  const taken = [], assigned = [];
   layers.forEach(({ inputs }, i) => {
     for (const source of inputs) uses[source] -= 1;
-    for (const source of inputs) if (!uses[source] && taken[found[source]] === source) taken[found[source]] = undefined;
-    const before = inputs.find((source) => taken[found[source]] === undefined);
-    let lane = before === undefined ? taken.indexOf(undefined) : found[before];
+    for (const source of inputs) if (!uses[source] && taken[assigned[source]] === source) taken[assigned[source]] = undefined;
+    const before = inputs.find((source) => taken[assigned[source]] === undefined);
+    let lane = before === undefined ? taken.indexOf(undefined) : assigned[before];
     if (lane < 0) lane = taken.length;
-    found[i] = lane;
+    assigned[i] = lane;
     taken[lane] = i;
   });
-  return found;
+  return assigned;
 }
 
-function drawnLines(layers) {
+function drawGraph(layers) {
   const lane = lanes(layers);
   const [x, y] = [(i) => 8 + LANE * lane[i], (i) => ROW * (i + 0.5)];
   const edge = (from, to) => {
@@ -53,20 +53,20 @@ function networkPanel() {
       const row = (layer) => h("tr", { title: layer.path },
         h("th", { scope: "row" }, layer.kind.replaceAll("_", " ")),
         h("td", { class: "soft" }, layer.shape.join(" × ")),
-        h("td", {}, layer.parameters ? counted(layer.parameters) : ""),
+        h("td", {}, layer.parameters ? formatCount(layer.parameters) : ""),
         bar("work", work(layer), works),
         times ? bar("time", time(layer), times) : "");
-      const heads = ["layer", "output", "parameters", "work", ...(times ? ["time"] : [])];
+      const heads = ["layer", "output", "parameters", "operations", ...(times ? ["time"] : [])];
       root.replaceChildren(
-        h("h2", {}, "network"),
-        h("p", { class: "soft" }, `${fit.about.parameters.toLocaleString("en")} parameters, ${counted(works)} operations a sample. ${times ? "Time is that of a few updates of one worker." : ""}`),
-        h("div", { class: "scroll tall" }, h("div", { class: "drawn" }, drawnLines(layers),
+        h("h2", {}, "Network"),
+        h("p", { class: "soft" }, `${fit.about.parameters.toLocaleString("en")} parameters, ${formatCount(works)} operations per sample. ${times ? "Times are sampled from a few steps on one worker." : ""}`),
+        h("div", { class: "scroll tall" }, h("div", { class: "drawn" }, drawGraph(layers),
           h("table", {}, h("thead", {}, h("tr", {}, heads.map((name) => h("th", { scope: "col" }, name)))), h("tbody", {}, layers.map(row))))));
     },
   };
 }
 
-/** Data, settings and versions. */
+/** Data summary, hyperparameters and library versions. */
 function aboutPanel() {
   const root = h("section", { class: "card about" });
   let drawn = null;
@@ -78,20 +78,20 @@ function aboutPanel() {
       if (!fit.about || drawn === fit.number) return;
       drawn = fit.number;
       const { data, settings, versions } = fit.about;
-      const more = (all, shown) => (all > shown.length ? `, … (${all} in all)` : "");
+      const more = (all, shown) => (all > shown.length ? `, … (${all} in total)` : "");
       const classes = data.classes.map((name, i) => (data.class_rows.length ? `${name}: ${data.class_rows[i].toLocaleString("en")}` : name));
       root.replaceChildren(
-        h("h2", {}, "data"),
+        h("h2", {}, "Data"),
         list([
-          ["predicts", data.label],
-          ["from", data.features.join(", ") + more(data.features_in_all, data.features)],
-          ["training rows", data.training_rows.toLocaleString("en")],
-          ["validation rows", data.validation_rows.toLocaleString("en")],
-          ["rows by class", classes.join(", ") + more(data.classes_in_all, data.classes)],
-          ["refused", data.refused],
+          ["Target", data.label],
+          ["Features", data.features.join(", ") + more(data.features_in_all, data.features)],
+          ["Training rows", data.training_rows.toLocaleString("en")],
+          ["Validation rows", data.validation_rows.toLocaleString("en")],
+          ["Class counts", classes.join(", ") + more(data.classes_in_all, data.classes)],
+          ["Invalid rows", data.refused],
         ]),
-        h("details", {}, h("summary", {}, "settings"), list(Object.entries(settings))),
-        h("details", {}, h("summary", {}, "versions"), list(Object.entries(versions))));
+        h("details", {}, h("summary", {}, "Hyperparameters"), list(Object.entries(settings))),
+        h("details", {}, h("summary", {}, "Versions"), list(Object.entries(versions))));
     },
   };
 }

@@ -1,9 +1,25 @@
-// The parts of the page. Each is made once, and shows a fit when it is told to.
+// Header and metric charts. Each panel is created once and returns {root, show(fit)}.
 
 const NO_METRICS = new Set(["epoch", "step", "rows", "lr", "seconds", "samples_per_s", "slowest_rank", "skipped"]);
 const STATUS = { preparing: "preparing", training: "training", done: "finished", stopped: "stopped", failed: "failed" };
 
-/** The name, how it goes, how far it is, and the figures that count. */
+/** Say whether the workers ran compiled kernels or the NumPy fallback. */
+function describeKernels(statuses) {
+  const reported = (statuses || []).filter(Boolean);
+  const slow = reported.filter((status) => status.path !== "compiled").length;
+  if (!reported.length) return "";
+  return slow ? `Kernels: NumPy fallback on ${slow} of ${reported.length} workers` : "Kernels: compiled";
+}
+
+/** Summarize the task, the model size and the kernel path in one line. */
+function describeFit({ name, about, kernels }) {
+  if (!about) return name;
+  const { label, classes } = about.data;
+  const task = `${classes.length ? "Classification" : "Regression"} of column “${label}”`;
+  return [name !== label && name, task, `${about.parameters.toLocaleString("en")} parameters`, describeKernels(kernels)].filter(Boolean).join(" · ");
+}
+
+/** Title, status, progress and headline metrics. */
 function headPanel() {
   const root = h("header");
   return {
@@ -13,53 +29,54 @@ function headPanel() {
       const share = total ? fit.step / total : 0;
       const place = fit.epochs ? `epoch ${Math.min(fit.epoch + 1, fit.epochs)} of ${fit.epochs}` : fit.phase;
       const last = fit.records[fit.records.length - 1] || {};
-      const figures = [["time", duration(fit.seconds)], ["left", fit.status === "training" ? duration(fit.left) : null]];
-      figures.unshift(...["val_loss", "loss"].filter((name) => name in last).slice(0, 1).map((name) => [title(name), figure(last[name])]));
+      const figures = [["elapsed", formatDuration(fit.seconds)], ["remaining", fit.status === "training" ? formatDuration(fit.left) : null]];
+      figures.unshift(...["val_loss", "loss"].filter((name) => name in last).slice(0, 1).map((name) => [title(name), formatNumber(last[name])]));
       root.replaceChildren(
-        h("h1", {}, fit.name || "sparkdl"),
+        h("h1", {}, pageTitle()),
         h("span", { class: `status ${fit.status}` }, STATUS[fit.status]),
         h("span", { class: "soft" }, fit.status === "training" ? place : fit.reason || fit.phase),
         connection ? h("span", { class: "status lost" }, connection) : "",
         h("dl", {}, figures.filter(([, value]) => value).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))),
+        h("p", { class: "soft" }, describeFit(fit)),
         h("progress", { value: share, max: 1, "aria-label": "progress" }),
       );
     },
   };
 }
 
-/** Means over neighbouring values, which show where a noisy line goes. */
+/** Centered moving average over up to `reach` values on each side. */
 function smooth(values, reach) {
   return values.map((value, i) => {
-    const near = Math.min(Math.floor(reach), i, values.length - 1 - i); // as many on either side, so that no end is bent
-    const there = values.slice(i - near, i + near + 1).filter(known);
-    return known(value) ? there.reduce((sum, each) => sum + each, 0) / there.length : null;
+    const near = Math.min(Math.floor(reach), i, values.length - 1 - i); // a symmetric window avoids bias at the ends
+    const present = values.slice(i - near, i + near + 1).filter(isNumber);
+    return isNumber(value) ? present.reduce((sum, each) => sum + each, 0) / present.length : null;
   });
 }
 
-/** Loss, metrics, and how the updates go. */
+/** Charts of loss, metrics, throughput, learning rate and gradient norm. */
 function chartsPanel() {
   const root = h("section", { class: "charts" });
-  const made = new Map();
-  const shown = new Set(); // of this fit; another one may have other metrics
+  const chartsByName = new Map();
+  const shown = new Set(); // charts used by the selected fit
   const chart = (name, options) => {
     shown.add(name);
-    if (!made.has(name)) {
-      made.set(name, new LineChart(title(name), options));
-      root.append(made.get(name).root);
+    if (!chartsByName.has(name)) {
+      chartsByName.set(name, new LineChart(capitalize(title(name)), options));
+      root.append(chartsByName.get(name).root);
     }
-    return made.get(name);
+    return chartsByName.get(name);
   };
   return {
     root,
     show(fit) {
       shown.clear();
       const per = fit.steps_per_epoch || 1;
-      const xTitle = fit.steps_per_epoch ? "epoch" : "update";
+      const xTitle = fit.steps_per_epoch ? "epoch" : "step";
       const updates = fit.updates;
       const x = updates.step.map((step) => step / per);
       const epochs = (name) => {
-        const there = fit.records.filter((record) => known(record[name]));
-        return { x: there.map((record) => record.step / per), y: there.map((record) => record[name]), dots: true };
+        const present = fit.records.filter((record) => isNumber(record[name]));
+        return { x: present.map((record) => record.step / per), y: present.map((record) => record[name]), dots: true };
       };
       const reach = Math.min(10, updates.step.length / 30);
       chart("loss").show([
@@ -73,10 +90,10 @@ function chartsPanel() {
         chart(name).show(lines, xTitle);
       }
       const speed = updates.rows.map((rows, i) => rows / updates.seconds[i]);
-      chart("samples/s", { zero: true }).show([{ name: "", kind: "a", x, y: smooth(speed, reach) }], xTitle);
+      chart("throughput (samples/s)", { zero: true }).show([{ name: "", kind: "a", x, y: smooth(speed, reach) }], xTitle);
       chart("learning rate", { zero: true }).show([{ name: "", kind: "a", x, y: updates.lr }], xTitle);
       chart("gradient norm", { zero: true }).show([{ name: "", kind: "a", x, y: smooth(updates.grad_norm, reach) }], xTitle);
-      for (const [name, one] of made) if (!shown.has(name)) one.show([], xTitle);
+      for (const [name, one] of chartsByName) if (!shown.has(name)) one.show([], xTitle);
     },
   };
 }

@@ -1,4 +1,4 @@
-"""The report of a model: what it says of rows that were judged, as a file that a browser opens without complaint."""
+"""Contents and rendering of model reports."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import sparkdl
 from sparkdl import nn
 from sparkdl.__main__ import main
 from sparkdl.api.inspection.error_analysis import _pictures
-from sparkdl.dashboard.page import data_of
+from sparkdl.dashboard.page import extract_data
 from sparkdl.errors import DataError
 from tests.support.browser import opened
 
@@ -34,31 +34,31 @@ def evaluation(model: sparkdl.TrainedModel, data: Any) -> dict[str, Any]:
 
 
 def test_confusion_calibration_and_mistakes_agree_with_the_predictions(model: sparkdl.TrainedModel) -> None:
-    rows, found = pq.read_table(WINE), evaluation(model, WINE)
+    rows, result = pq.read_table(WINE), evaluation(model, WINE)
     p, actual = model.predict(rows), rows["cultivar"].to_pylist()
-    guess = [model.classes[i] for i in p.argmax(axis=1)]
+    predicted = [model.classes[i] for i in p.argmax(axis=1)]
     expected = [
-        [sum(a == x and g == y for a, g in zip(actual, guess, strict=True)) for y in model.classes]
+        [sum(a == x and g == y for a, g in zip(actual, predicted, strict=True)) for y in model.classes]
         for x in model.classes
     ]
-    assert found["confusion"] == expected
-    assert found["rows"] == len(rows) == sum(rows for *_, rows in found["calibration"])
-    wrong = sum(a != g for a, g in zip(actual, guess, strict=True))
-    assert len(found["mistakes"]) == min(24, wrong)
-    for one in found["mistakes"]:
+    assert result["confusion"] == expected
+    assert result["rows"] == len(rows) == sum(rows for *_, rows in result["calibration"])
+    wrong = sum(a != g for a, g in zip(actual, predicted, strict=True))
+    assert len(result["mistakes"]) == min(24, wrong)
+    for one in result["mistakes"]:
         assert one["row"]["cultivar"] == one["actual"] != one["predicted"]
-    assert {name for name, _ in found["importance"]["columns"]} == {"alcohol", "hue", "proline"}
+    assert {name for name, _ in result["importance"]["columns"]} == {"alcohol", "hue", "proline"}
 
 
 def test_images_are_shown_as_png(model: sparkdl.TrainedModel) -> None:
     image = pytest.importorskip("PIL.Image")
     x = np.arange(2 * 5 * 4 * 3, dtype=np.uint8).reshape(2, 5, 4, 3) * 2
-    for pixels, shown in zip(x, _pictures(x), strict=True):
-        data = base64.b64decode(shown["image"].removeprefix("data:image/png;base64,"))
+    for pixels, rendered in zip(x, _pictures(x), strict=True):
+        data = base64.b64decode(rendered["image"].removeprefix("data:image/png;base64,"))
         assert np.array_equal(np.asarray(image.open(io.BytesIO(data))), pixels)
 
 
-def test_the_report_opens_and_goes_side_by_side_with_a_model_that_has_none(
+def test_report_command_compares_a_report_with_a_model_folder(
     model: sparkdl.TrainedModel, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     model.report(WINE).save(str(tmp_path / "one.html"))
@@ -66,19 +66,26 @@ def test_the_report_opens_and_goes_side_by_side_with_a_model_that_has_none(
     page = tmp_path / "both.html"
     assert main(["report", str(tmp_path / "one.html"), str(tmp_path / "two" / "model"), "--output", str(page)]) == 0
     assert capsys.readouterr().out == f"report: {page}\n"
-    assert [fit["name"] for fit in data_of(page.read_text())["fits"]] == ["one.html", "two"]
+    assert [fit["name"] for fit in extract_data(page.read_text())["fits"]] == ["one.html", "two"]
     assert page.stat().st_size < 2_000_000
-    shown = opened(page.read_text(), tmp_path)
-    assert "worst mistakes" in shown
-    assert "2 fits: loss" in shown
+    rendered = opened(page.read_text(), tmp_path)
+    assert "<h2>Worst predictions</h2>" in rendered
+    assert "<h2>Confusion matrix</h2>" in rendered
+    assert "parameters · Kernels: compiled</p>" in rendered
+    assert "2 fits: loss" in rendered
 
 
-def test_what_is_no_report_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_foreign_html_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "other.html").write_text("<p>hello</p>")
     assert main(["report", str(tmp_path / "other.html")]) == 2
-    assert "it is no report of this package" in capsys.readouterr().err
+    assert "is not a sparkdl report" in capsys.readouterr().err
 
 
-def test_data_without_rows_are_an_error(model: sparkdl.TrainedModel) -> None:
-    with pytest.raises(DataError, match="no rows to judge"):
+def test_report_from_a_newer_release_is_rejected(model: sparkdl.TrainedModel) -> None:
+    with pytest.raises(ValueError, match="format version 2"):
+        extract_data(model.report().html.replace('"version":1', '"version":2'))
+
+
+def test_empty_data_is_rejected(model: sparkdl.TrainedModel) -> None:
+    with pytest.raises(DataError, match="no rows"):
         model.report(pq.read_table(WINE).slice(0, 0))

@@ -1,4 +1,4 @@
-"""Ctrl-C in a job is one word, wherever it strikes."""
+"""Ctrl-C stops a command without a traceback."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from sparkdl.cli.command import INTERRUPT_CODE, run_job
 
 
 class Finalized:
-    """Something that Ctrl-C meets while it is given up, where exceptions are lost."""
+    """Simulates Ctrl-C arriving in a finalizer, where Python discards exceptions."""
 
     def __del__(self) -> None:
         raise KeyboardInterrupt
@@ -37,7 +37,7 @@ def test_ctrl_c_in_a_finalizer_ends_the_job(capsys: pytest.CaptureFixture[str]) 
     assert sys.unraisablehook is before
 
 
-def test_what_breaks_through_ctrl_c_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
+def test_errors_caused_by_ctrl_c_are_not_logged(caplog: pytest.LogCaptureFixture) -> None:
     def main(args: argparse.Namespace) -> int:
         for first in (KeyboardInterrupt, ValueError):
             try:

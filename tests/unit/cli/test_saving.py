@@ -1,4 +1,4 @@
-"""What a training job leaves behind, whatever is wrong with the place that it was given; without Spark."""
+"""Outputs of a training job, including when the destination is taken or full."""
 
 from __future__ import annotations
 
@@ -28,46 +28,59 @@ def rows(tmp_path: Path) -> str:
     return str(tmp_path / "rows.parquet")
 
 
-def train(rows: str, output: dict[str, Any], **given: Any) -> job.JobOutcome:
+def train(rows: str, output: dict[str, Any], **sections: Any) -> job.JobOutcome:
     table = {
         "data": {"train": rows, "test": rows, "features": ["x"], "label": "y"},
-        "model": {"name": "mlp", "hidden": given.pop("hidden", [4])},
+        "model": {"name": "mlp", "hidden": sections.pop("hidden", [4])},
         "training": {"epochs": 1, "master": "threads", "workers": 1},
         "output": {name: str(value) if isinstance(value, Path) else value for name, value in output.items()},
     }
-    on_start = given.pop("on_start", None)
-    return job.train(from_dict(table | given), None, on_start)
+    on_start = sections.pop("on_start", None)
+    return job.train(from_dict(table | sections), None, on_start)
 
 
-def test_models_in_one_folder_keep_their_figures(rows: str, tmp_path: Path) -> None:
-    found = [train(rows, {"model": tmp_path / name}).metrics for name in "ab"]
-    assert [json.loads((tmp_path / name / "metrics.json").read_text()) for name in "ab"] == found
+def test_sibling_models_keep_separate_metrics(rows: str, tmp_path: Path) -> None:
+    expected = [train(rows, {"model": tmp_path / name}).metrics for name in "ab"]
+    assert [json.loads((tmp_path / name / "metrics.json").read_text()) for name in "ab"] == expected
     assert sparkdl.load(str(tmp_path / "a")).classes == (0, 1)
     assert {p.name for p in tmp_path.iterdir()} == {"a", "b", "rows.parquet"}
 
 
+def test_metrics_beside_the_model_are_refreshed_only_if_they_would_be_stale(rows: str, tmp_path: Path) -> None:
+    legacy = tmp_path / "metrics.json"
+    first = train(rows, {"model": tmp_path / "a", "metrics": legacy}).metrics  # the first release's layout
+    train(rows, {"model": tmp_path / "b", "overwrite": True})
+    assert json.loads(legacy.read_text()) == first
+    second = train(rows, {"model": tmp_path / "a", "overwrite": True}, hidden=[7]).metrics
+    assert json.loads(legacy.read_text()) == second != first
+    legacy.write_text('{"revenue": 3}')
+    train(rows, {"model": tmp_path / "a", "overwrite": True})
+    assert legacy.read_text() == '{"revenue": 3}'
+
+
 @pytest.mark.parametrize("name", ["model", "metrics"])
-def test_what_exists_is_refused_before_anything_is_read(tmp_path: Path, name: str) -> None:
+def test_existing_output_is_rejected_before_reading_data(tmp_path: Path, name: str) -> None:
     (tmp_path / "there").mkdir()
     with pytest.raises(ConfigError, match=rf"output\.{name}: .*there exists"):
         train("nowhere", {name: tmp_path / "there"})
 
 
-def test_a_run_in_which_nothing_was_trained_says_so_first(rows: str, tmp_path: Path) -> None:
+def test_rerun_of_a_finished_job_reports_that_nothing_was_trained(rows: str, tmp_path: Path) -> None:
     checkpoint = {"folder": str(tmp_path / "checkpoints")}
-    given: dict[str, Any] = {"output": {"model": tmp_path / "model", "overwrite": True}, "checkpoint": checkpoint}
-    assert train(rows, **given).report().startswith("test loss")
-    again = train(rows, **given).report()
-    assert again.startswith(f"nothing was trained: all epochs were done before. The model is that of {tmp_path}/check")
+    sections: dict[str, Any] = {"output": {"model": tmp_path / "model", "overwrite": True}, "checkpoint": checkpoint}
+    assert train(rows, **sections).report().startswith("test loss")
+    again = train(rows, **sections).report()
+    assert again.startswith("nothing was trained: all epochs were already complete.")
+    assert f"restored from {tmp_path}/checkpoints" in again
     assert f"model: {tmp_path}/model" in again
 
 
-def test_a_model_whose_place_was_taken_meanwhile_is_saved_beside_it(rows: str, tmp_path: Path) -> None:
+def test_model_falls_back_to_a_sibling_folder_if_its_path_is_taken(rows: str, tmp_path: Path) -> None:
     def other_job(task: Task) -> None:
         (tmp_path / "model").mkdir()
 
     with pytest.raises(
-        TrainingError, match=r"could not be written to .*model \(.*exists.* It is in (.*model-\w{8})\.$"
+        TrainingError, match=r"could not be written to .*model \(.*exists.* It was saved to (.*model-\w{8})\.$"
     ) as e:
         train(rows, {"model": tmp_path / "model"}, on_start=other_job)
     assert sparkdl.load(str(e.value).rpartition(" ")[2].rstrip(".")).classes == (0, 1)
@@ -85,7 +98,9 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "--lazy", str(place)], check=True)
 
 
-def test_a_full_disk(rows: str, small_disk: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_is_detected_early_or_the_model_is_saved_elsewhere(
+    rows: str, small_disk: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for output, checkpoint in (({"model": small_disk / "m"}, {}), ({}, {"folder": str(small_disk / "c")})):
         with pytest.raises(
             ConfigError, match=r"(the model|a checkpoint) takes .* MB, but .*disk/. has room for 1\.0 MB"
@@ -97,7 +112,7 @@ def test_a_full_disk(rows: str, small_disk: Path, tmp_path: Path, monkeypatch: p
             (small_disk / "full").write_bytes(bytes(2 << 20))
 
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    with pytest.raises(TrainingError, match=r"The model takes \d+ kB, but .*disk/.*\)\. It is in file:") as e:
+    with pytest.raises(TrainingError, match=r"The model takes \d+ kB, but .*disk/.*\)\. It was saved to file:") as e:
         train(rows, {"model": small_disk / "model"}, hidden=[2000], on_start=fill)
     assert sparkdl.load(str(e.value).rpartition(" ")[2].rstrip(".")).classes == (0, 1)
     assert {p.name for p in small_disk.iterdir()} == {"full", "c"}

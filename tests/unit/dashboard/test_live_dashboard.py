@@ -1,4 +1,4 @@
-"""The page of a fit that runs in this process, asked as a browser asks."""
+"""The live dashboard of an in-process fit, queried over HTTP."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ WINE = sparkdl.DataSpec(features=("alcohol", "hue"), label="cultivar", standardi
 
 @pytest.fixture
 def board(monkeypatch: pytest.MonkeyPatch) -> Board:
-    """A board of this test's own."""
+    """Replace the process-wide dashboard with a fresh one."""
     board = Board()
     monkeypatch.setattr("sparkdl.api.training.display.board", board)
     return board
@@ -34,17 +34,17 @@ def fit(*callbacks: Callback, data: str = "data/wine/train.parquet", **training:
     return sparkdl.fit(data, nn.Sequential((nn.Dense(3),)), WINE, training=settings, callbacks=callbacks, workers=1)
 
 
-def asked(out: io.StringIO) -> dict[str, Any]:
-    """What the page at the address that was written shows of the newest fit."""
-    (url,) = re.findall(r"^live page: (http://\S+)$", out.getvalue(), re.MULTILINE)
+def fetch_record(out: io.StringIO) -> dict[str, Any]:
+    """Fetch the newest fit's record from the URL printed to `out`."""
+    (url,) = re.findall(r"^dashboard: (http://\S+)$", out.getvalue(), re.MULTILINE)
     with urlopen(url, timeout=60) as response:
         assert b"<!doctype html>" in response.read()
     with urlopen(f"{url}data", timeout=60) as response:
         return json.loads(response.read())["fits"][0]  # type: ignore[no-any-return]
 
 
-class Look(Callback):
-    """Asks for the page after the second epoch."""
+class FetchMidRun(Callback):
+    """Fetches the dashboard record after the second epoch."""
 
     def __init__(self, out: io.StringIO) -> None:
         self.out = out
@@ -52,47 +52,47 @@ class Look(Callback):
 
     def epoch_end(self, run: Run, logs: Any) -> None:
         if run.epoch == 2:
-            self.seen = asked(self.out)
+            self.seen = fetch_record(self.out)
 
 
 def test_the_page_shows_a_fit_while_it_runs_and_after(board: Board) -> None:
     out = io.StringIO()
-    look = Look(out)
-    model = fit(Progress(out), look)
-    steps = look.seen["steps_per_epoch"]
-    assert (look.seen["status"], look.seen["step"], look.seen["epochs"]) == ("training", 2 * steps, 3)
-    assert look.seen["left"] > 0
-    assert look.seen["updates"]["step"] == [*range(1, 2 * steps + 1)]
-    after = asked(out)
+    fetcher = FetchMidRun(out)
+    model = fit(Progress(out), fetcher)
+    steps = fetcher.seen["steps_per_epoch"]
+    assert (fetcher.seen["status"], fetcher.seen["step"], fetcher.seen["epochs"]) == ("training", 2 * steps, 3)
+    assert fetcher.seen["left"] > 0
+    assert fetcher.seen["updates"]["step"] == [*range(1, 2 * steps + 1)]
+    after = fetch_record(out)
     assert (after["status"], after["left"]) == ("done", None)
     assert [record["val_loss"] for record in after["records"]] == pytest.approx(model.history["val_loss"], rel=1e-4)
 
 
-def test_fits_side_by_side_share_one_address(board: Board) -> None:
+def test_concurrent_fits_share_one_address(board: Board) -> None:
     out = io.StringIO()
     threads = [threading.Thread(target=fit, args=(Progress(out),)) for _ in range(4)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert out.getvalue().count("live page: ") == 1
+    assert out.getvalue().count("dashboard: ") == 1
     assert len(board.fits) == 4
 
 
-def test_of_several_fits_one_is_shown_whole_beside_the_others(board: Board) -> None:
+def test_selected_fit_is_complete_and_others_are_summarized(board: Board) -> None:
     for seed in (1, 2, 3):
         fit(Progress(io.StringIO()), seed=seed)
     second = [*board.fits][1]
-    found = board.data({"fit": str(second)})
-    assert found["differing"] == ["training.seed"]
-    chosen, *others = found["fits"]
+    response = board.data({"fit": str(second)})
+    assert response["differing"] == ["training.seed"]
+    chosen, *others = response["fits"]
     assert (chosen["number"], chosen["about"]["settings"]["training.seed"]) == (second, "2")
     assert [other["about"]["settings"] for other in others] == [{"training.seed": "3"}, {"training.seed": "1"}]
     assert [len(other["records"]) for other in others] == [3, 3]
     assert "about" not in board.data({"fit": str(second), "known": str(second)})["fits"][0]
 
 
-def test_no_port_is_opened_where_nobody_is_told_of_it(board: Board) -> None:
+def test_no_port_is_opened_unless_the_url_is_printed(board: Board) -> None:
     fit(Progress(io.StringIO(), quiet=True))
     fit(Progress(io.StringIO(), rare=True))
     fit(Progress(io.StringIO()), dashboard=False)
@@ -103,25 +103,25 @@ def test_no_port_is_opened_where_nobody_is_told_of_it(board: Board) -> None:
 def test_a_log_file_gets_the_address_with_its_first_line(board: Board) -> None:
     out = io.StringIO()
     fit(Progress(out, rare=True, interval_s=0))
-    assert out.getvalue().startswith("live page: http")
-    assert asked(out)["status"] == "done"
+    assert out.getvalue().startswith("dashboard: http")
+    assert fetch_record(out)["status"] == "done"
 
 
-def test_an_address_that_was_named_is_there_whether_anybody_is_told_or_not(board: Board) -> None:
+def test_configured_address_opens_even_when_quiet(board: Board) -> None:
     fit(Progress(io.StringIO(), quiet=True), dashboard="127.0.0.1:0")
     assert board.is_open
 
 
-def test_data_that_cannot_be_trained_on_end_as_a_failure(board: Board) -> None:
+def test_invalid_data_is_shown_as_a_failed_fit(board: Board) -> None:
     out = io.StringIO()
     with pytest.raises(DataError):
         fit(Progress(out), data="data/digits/train.parquet")
-    found = asked(out)
-    assert found["status"] == "failed"
-    assert found["reason"].startswith("DataError: ")
+    response = fetch_record(out)
+    assert response["status"] == "failed"
+    assert response["reason"].startswith("DataError: ")
 
 
-def test_a_port_that_is_taken_is_replaced(board: Board, caplog: pytest.LogCaptureFixture) -> None:
+def test_busy_port_falls_back_to_a_free_one(board: Board, caplog: pytest.LogCaptureFixture) -> None:
     first, _ = board.serve("127.0.0.1", 0)
     assert board.serve("127.0.0.1", 0) == (first, False)
     port = int(first.rstrip("/").rpartition(":")[2])
@@ -131,8 +131,8 @@ def test_a_port_that_is_taken_is_replaced(board: Board, caplog: pytest.LogCaptur
     assert f"cannot listen on 127.0.0.1 port {port}" in caplog.text
 
 
-def test_old_fits_give_way_to_new_ones(board: Board, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sparkdl.dashboard.board.MOST_FITS", 3)
+def test_oldest_finished_fits_are_evicted(board: Board, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sparkdl.dashboard.board.MAX_FITS", 3)
     fits = [Collector(str(i)) for i in range(6)]
     for one in fits:
         board.add(one)
@@ -141,7 +141,7 @@ def test_old_fits_give_way_to_new_ones(board: Board, monkeypatch: pytest.MonkeyP
     assert [*board.fits.values()] == [fits[0], *fits[4:]]
 
 
-def test_what_the_page_cannot_note_ends_no_fit() -> None:
+def test_collector_errors_do_not_propagate() -> None:
     collector = Collector()
     collector.step_end(None, {})  # type: ignore[arg-type]
     collector.epoch_end(None, {})  # type: ignore[arg-type]
@@ -149,6 +149,6 @@ def test_what_the_page_cannot_note_ends_no_fit() -> None:
 
 
 @pytest.mark.parametrize("setting", ["somewhere", 70_000, ":80", "host:", -1])
-def test_a_wrong_address_is_refused(setting: Any) -> None:
+def test_invalid_address_is_rejected(setting: Any) -> None:
     with pytest.raises(ValueError, match='dashboard must be true, false, a port up to 65535, or "HOST:PORT"; got'):
         sparkdl.Training(dashboard=setting)

@@ -1,0 +1,183 @@
+"""Infer a training configuration from a data file, for `sparkdl init` and `sparkdl train --data`."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import logging
+import math
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from importlib.resources import files
+from typing import Any
+
+import jinja2
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyspark.sql import SparkSession
+
+from sparkdl.cli.command import add_reader_options, parse_columns
+from sparkdl.config import DataConfig
+from sparkdl.credentials import redact
+from sparkdl.data.io.arrow import is_list, is_number, is_text, is_vector, is_whole, plain
+from sparkdl.data.schema import check_columns
+from sparkdl.data.spark.columns import named_column
+from sparkdl.data.tabular.column_types import infer, kind_to_json
+from sparkdl.errors import DataError
+from sparkdl.versions import to_arrow, tomllib
+
+__all__ = ["InferredConfig", "add_data_options", "infer_config"]
+
+log = logging.getLogger(__name__)
+
+SAMPLE_ROWS = 1000
+MAX_INTEGER_CLASSES = 20  # an integer label with more distinct values is a regression target
+MAX_LIST_LENGTH = 200
+
+
+@dataclass(frozen=True)
+class InferredConfig:
+    """A configuration inferred from data.
+
+    Attributes:
+        data: Paths, reader options and label.
+        features: Column type of each feature, as in [data.columns]. The kind "array" marks a single array feature.
+        skipped: Reason for leaving out each remaining column.
+        regression: Whether the label is a regression target.
+    """
+
+    data: DataConfig
+    features: dict[str, dict[str, Any]]
+    skipped: dict[str, str]
+    regression: bool
+
+    def to_toml(self) -> str:
+        """Render the configuration as commented TOML, with credentials masked."""
+        environment = jinja2.Environment(trim_blocks=True, keep_trailing_newline=True, undefined=jinja2.StrictUndefined)
+        environment.filters["toml"] = lambda value: json.dumps(value, ensure_ascii=False).replace("\x7f", r"\u007f")
+        template = (files("sparkdl.cli") / "templates" / "config.toml.jinja").read_text("utf-8")
+        return environment.from_string(template).render(vars(self) | redact({"options": dict(self.data.options)}))
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the parsed result of `to_toml`."""
+        return tomllib.loads(self.to_toml())
+
+
+def add_data_options(parser: argparse.ArgumentParser, *, required: bool) -> None:
+    """Add the options that describe a training set. `required` applies to `--data` and `--label`."""
+    parser.add_argument("--data", required=required, metavar="PATH", help="training data file or folder")
+    parser.add_argument("--label", required=required, metavar="COLUMN", help="column to predict")
+    parser.add_argument("--test", metavar="PATH", help="test data, evaluated once after training")
+    parser.add_argument(
+        "--features", type=parse_columns, default=(), metavar="A,B", help="feature columns (default: all others)"
+    )
+    parser.add_argument(
+        "--exclude", type=parse_columns, default=(), metavar="A,B", help="columns to leave out, such as ids"
+    )
+    parser.add_argument("--task", choices=("classification", "regression"), help="default: inferred from the label")
+    add_reader_options(parser)
+
+
+def infer_config(args: argparse.Namespace, spark: SparkSession | None, data: DataConfig) -> InferredConfig:
+    """Choose the features and the task for `data.train`, honoring `--features`, `--exclude` and `--task`.
+
+    Raises:
+        DataError: If a named column is missing, or no column can be used as a feature.
+    """
+    sample, labels = _read_sample(spark, data)
+    label, spec = str(data.spec.label), data.spec
+    check_columns([*args.features, *args.exclude], sample.column_names)
+    excluded = {label, spec.weight, spec.valid_column, *args.exclude}
+    names = [name for name in args.features or sample.column_names if name not in excluded]
+    features, skipped = {}, {}
+    for name in names:
+        column_type = _infer_column_type(name, sample[name], alone=len(names) == 1)
+        if column_type is None:
+            skipped[name] = (
+                "all its values are missing" if sample[name].type == pa.null() else "its type is not supported"
+            )
+        elif not args.features and _is_unnamed(name) and not _is_unnamed(label):
+            skipped[name] = "it has no header and may be a row index"
+        else:
+            features[name] = column_type
+    for name, reason in skipped.items():
+        if args.features:
+            raise DataError(
+                f"Column {name!r} ({sample[name].type}) cannot be a feature: {reason}. Remove it from --features."
+            )
+        log.warning("column %r (%s) is not used: %s", name, sample[name].type, reason)
+    if not features:
+        raise DataError(
+            f"{data.train} has no usable feature besides the label {label!r}. Features must be numbers, strings, "
+            "timestamps or lists. For images, write a configuration file that sets data.image."
+        )
+    regression = args.task == "regression" if args.task else _is_regression(label, plain(sample[label].type), labels)
+    return InferredConfig(data, features, skipped, regression)
+
+
+def _read_sample(spark: SparkSession | None, data: DataConfig) -> tuple[pa.Table, Iterable[Sequence[Any]]]:
+    """Return the first rows, and a lazy iterable over batches of distinct labels from the whole data set.
+
+    The first rows alone would misjudge the task when a file is sorted by its label.
+    """
+    from sparkdl.data import DataFiles
+    from sparkdl.data.io.files import open_files
+    from sparkdl.data.spark.files import read_files
+
+    path, label = str(data.train), str(data.spec.label)
+    if spark is None:
+        source = open_files(DataFiles(path, data.format, data.options), expect=[label])
+        check_columns([label], source.schema.names)
+        first = next((batch for batch in source.batches() if batch.num_rows), None)
+        sample = source.schema.empty_table() if first is None else pa.Table.from_batches([first[:SAMPLE_ROWS]])
+        return sample, (pc.unique(batch[label]).to_pylist() for batch in source.batches())
+    rows = read_files(spark, path, data.format, data.options, expect=[label])
+    check_columns([label], rows.columns)
+
+    def collect_labels() -> Iterable[Sequence[Any]]:
+        distinct = rows.select(named_column(label).alias("label")).dropna().distinct()
+        yield [row[0] for row in distinct.limit(MAX_INTEGER_CLASSES + 1).collect()]
+
+    return to_arrow(rows.limit(SAMPLE_ROWS)), collect_labels()
+
+
+def _is_unnamed(column: str) -> bool:
+    return re.fullmatch(r"_c\d+|__index_level_\d+__", column) is not None
+
+
+def _infer_column_type(name: str, values: pa.ChunkedArray, *, alone: bool) -> dict[str, Any] | None:
+    """Return a column's entry for [data.columns], or None if the column cannot be a feature."""
+    dtype = plain(values.type)
+    if alone and is_vector(dtype):
+        return {"kind": "array"}
+    if is_list(dtype) and (is_number(element := plain(dtype.value_type)) or is_text(element)):
+        lengths = pc.min_max(pc.list_value_length(values)).as_py()
+        if alone and is_number(element) and lengths["min"] == lengths["max"]:
+            return {"kind": "array"}
+        kind = "categories" if is_text(element) or is_whole(element) else "sequence"
+        return {"kind": kind, "length": min(lengths["max"] or 1, MAX_LIST_LENGTH)}
+    try:
+        return {"kind": kind_to_json(infer(name, dtype))["kind"]}
+    except DataError:
+        return None
+
+
+def _is_regression(label: str, dtype: pa.DataType, batches: Iterable[Sequence[Any]]) -> bool:
+    """Return whether a label is an array, has fractional values, or has too many integer values to be classes."""
+    if not is_number(dtype):
+        return is_list(dtype) or is_vector(dtype)
+    distinct: set[Any] = set()
+    for batch in batches:
+        distinct.update(value for value in batch if value is not None and math.isfinite(value))
+        if any(value != int(value) for value in distinct):
+            return True
+        if len(distinct) > MAX_INTEGER_CLASSES:
+            log.warning(
+                "label %r has more than %d integer values, so the task is regression. If they are classes, pass "
+                "--task classification.",
+                label,
+                MAX_INTEGER_CLASSES,
+            )
+            return True
+    return False

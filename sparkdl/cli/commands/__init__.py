@@ -1,0 +1,18 @@
+"""One module per subcommand. Each defines `parse_args(argv)` and `run(args)`, which returns the exit code."""
+
+__all__ = ["COMMANDS"]
+
+COMMANDS = {
+    "train": "train a model from a data file or a configuration",
+    "evaluate": "compute the metrics of a model on labeled data",
+    "predict": "write the predictions of a model",
+    "init": "generate a configuration file from a data file",
+    "tune": "search for hyperparameters",
+    "retrain": "fine-tune the production model on new partitions",
+    "registry": "list, compare and roll back model versions",
+    "report": "compare models in an HTML report",
+    "submit": "run a command on a cluster with spark-submit",
+    "doctor": "check that a cluster is ready for training",
+    "plan": "recommend a strategy and a worker count",
+    "simulate": "estimate throughput on clusters of any size",
+}

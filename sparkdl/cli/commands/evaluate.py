@@ -1,0 +1,58 @@
+"""Print the loss and metrics of a trained model on labeled data.
+
+sparkdl evaluate model test.csv --importance
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections.abc import Sequence
+
+import sparkdl
+from sparkdl.api._filesystem import files_at
+from sparkdl.cli.command import (
+    add_master_option,
+    add_model_options,
+    add_reader_options,
+    create_parser,
+    import_code,
+    session,
+)
+from sparkdl.cli.predicting import read_for
+from sparkdl.storage.records import write_json
+
+
+def parse_args(argv: Sequence[str]) -> argparse.Namespace:
+    """Parse the arguments of `sparkdl evaluate`."""
+    parser = create_parser(__doc__, prog="sparkdl evaluate")
+    parser.add_argument("model", help="model folder")
+    parser.add_argument("data", help="file or folder with the feature and label columns used in training")
+    parser.add_argument("--importance", action="store_true", help="also print permutation feature importance")
+    parser.add_argument(
+        "--calibration", action="store_true", help="also print calibration and thresholds (binary classification)"
+    )
+    parser.add_argument("--json", metavar="FILE", help="also write the results to this JSON file")
+    add_reader_options(parser)
+    add_model_options(parser)
+    add_master_option(parser)
+    return parser.parse_args(argv)
+
+
+def run(args: argparse.Namespace) -> int:
+    """Evaluate the model and print one metric per line."""
+    spark = session("sparkdl evaluate", args.master)
+    import_code(args.allow_code)
+    model = sparkdl.load(args.model)
+    data = read_for(model.data, spark, args.data, args.format, args.option)
+    metrics = model.evaluate(data)
+    for name, value in metrics.items():
+        print(f"{name} {value:.6g}" if isinstance(value, float) else f"{name} {json.dumps(value)}")
+    for name in ("importance", "calibration"):
+        if getattr(args, name):
+            analysis = getattr(model, name)(data)
+            print(f"\n{analysis}")
+            metrics[name] = analysis.to_json()
+    if args.json is not None:
+        write_json(files_at(args.json), args.json, metrics)
+    return 0

@@ -1,0 +1,52 @@
+"""Inspect a data file and write a commented configuration for it.
+
+sparkdl init --data train.csv --label income
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shlex
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from sparkdl.cli.autoconfig import add_data_options, infer_config
+from sparkdl.cli.command import create_parser, session
+from sparkdl.config import DataConfig
+from sparkdl.data import DataSpec
+from sparkdl.errors import ConfigError
+
+FORMATS_WITHOUT_SPARK = (None, "csv", "json", "parquet")
+
+
+def parse_args(argv: Sequence[str]) -> argparse.Namespace:
+    """Parse the arguments of `sparkdl init`."""
+    parser = create_parser(__doc__, prog="sparkdl init")
+    add_data_options(parser, required=True)
+    parser.add_argument("--output", default="sparkdl.toml", metavar="FILE", help="default: sparkdl.toml")
+    parser.add_argument("--overwrite", action="store_true", help="replace an existing configuration file")
+    parser.add_argument("--master", metavar="URL", help="read the data with Spark on this master")
+    return parser.parse_args(argv)
+
+
+def run(args: argparse.Namespace) -> int:
+    """Write the configuration and print the command that trains with it."""
+    target = Path(args.output)
+    if target.exists() and not args.overwrite:
+        raise ConfigError(f"{target} already exists. Choose another --output, or pass --overwrite.")
+    spark = session("sparkdl init", args.master) if args.master or args.format not in FORMATS_WITHOUT_SPARK else None
+    data = DataConfig(DataSpec(("",), args.label), args.data, format=args.format, options=args.option)
+    inferred = infer_config(args, spark, data)
+    data = replace(data, train=_rebase_path(args.data, target.parent), test=_rebase_path(args.test, target.parent))
+    target.parent.mkdir(parents=True, exist_ok=True)
+    target.write_text(replace(inferred, data=data).to_toml(), "utf-8")
+    print(f"configuration: {target}\nnext: sparkdl train {shlex.quote(str(target))}")
+    return 0
+
+
+def _rebase_path(path: str | None, folder: Path) -> str | None:
+    """Express a path that is relative to the working directory as relative to `folder`."""
+    return path if path is None or urlsplit(path).scheme or os.path.isabs(path) else os.path.relpath(path, folder)

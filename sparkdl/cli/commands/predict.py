@@ -1,0 +1,112 @@
+"""Write the input columns with a `prediction` column and, for classifiers, a `probability` column.
+
+  sparkdl predict model new.csv predictions.csv
+  sparkdl predict --registry REGISTRY --name NAME --as-of PARTITION [--lake PATH] OUT
+
+The second form scores one lake partition with the production model and replaces that partition in OUT.
+"""
+
+from __future__ import annotations
+
+import argparse
+import posixpath
+from collections.abc import Sequence
+
+import sparkdl
+from sparkdl.cli.command import (
+    add_mapping_option,
+    add_master_option,
+    add_model_options,
+    add_reader_options,
+    create_parser,
+    import_code,
+    parse_columns,
+    session,
+)
+from sparkdl.cli.predicting import Output, read_for, write
+
+FILE_FORMATS = {".csv": "csv", ".parquet": "parquet", ".jsonl": "json"}
+
+
+def parse_args(argv: Sequence[str]) -> argparse.Namespace:
+    """Parse the arguments of `sparkdl predict`. The `--registry` flag selects the second form."""
+    parser = create_parser(__doc__, prog="sparkdl predict")
+    if any(argument.startswith("--registry") for argument in argv):
+        _add_registry_arguments(parser)
+    else:
+        _add_file_arguments(parser)
+    add_mapping_option(parser, "--output-option", "writer option, such as compression=zstd")
+    parser.add_argument("--skip-invalid", action="store_true", help="predict null for invalid rows instead of failing")
+    parser.add_argument("--int8", action="store_true", help="quantize large layers to int8 for faster scoring")
+    add_model_options(parser)
+    add_master_option(parser)
+    return parser.parse_args(argv)
+
+
+def _add_file_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.set_defaults(registry=None)
+    parser.add_argument("model", help="model folder")
+    parser.add_argument("data", metavar="in", help="file or folder with the feature columns used in training")
+    parser.add_argument("out", help="output file (.csv, .parquet or .jsonl), or a folder to write in parallel")
+    add_reader_options(parser)
+    parser.add_argument("--keep", type=parse_columns, metavar="A,B", help="input columns to copy (default: all)")
+    parser.add_argument("--prediction", default="prediction", metavar="NAME", help="name of the prediction column")
+    parser.add_argument(
+        "--probability", default="probability", metavar="NAME", help="name of the probability column; '' omits it"
+    )
+    parser.add_argument("--output-format", metavar="FORMAT", help="write a folder in this format (default: parquet)")
+    parser.add_argument("--partition-by", type=parse_columns, default=(), metavar="A,B", help="partition columns")
+    parser.add_argument(
+        "--overwrite",
+        action="store_true",
+        help="replace the output, or only the written partitions with --partition-by",
+    )
+
+
+def _add_registry_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--registry", required=True, help="registry folder (registry.path in the configuration)")
+    parser.add_argument("--name", required=True, help="model name (registry.name in the configuration)")
+    parser.add_argument("--as-of", required=True, metavar="PARTITION", help="partition to score")
+    parser.add_argument("--lake", metavar="PATH", help="lake to read (default: the one used in training)")
+    parser.add_argument("out", help="partitioned output folder")
+    parser.add_argument("--output-format", default="parquet", choices=("parquet", "delta"), help="default: parquet")
+
+
+def run(args: argparse.Namespace) -> int:
+    """Score the input and print where the predictions were written."""
+    import_code(args.allow_code)
+    print(_score_files(args) if args.registry is None else _score_partition(args))
+    return 0
+
+
+def _score_files(args: argparse.Namespace) -> str:
+    spark = session("sparkdl predict", args.master)
+    inferred = None if args.output_format else FILE_FORMATS.get(posixpath.splitext(args.out)[1].lower())
+    output = Output(
+        args.out,
+        args.output_format or inferred or "parquet",
+        args.output_option,
+        args.keep,
+        args.partition_by,
+        args.overwrite,
+    )
+    output.check()
+    model = sparkdl.load(args.model)
+    model = model.quantized() if args.int8 else model
+    model = model.tolerant() if args.skip_invalid else model
+    rows = read_for(model.data, spark, args.data, args.format, args.option)
+    write(model.transform(rows, args.prediction, args.probability), rows.columns, output)
+    return f"predictions: {args.out}"
+
+
+def _score_partition(args: argparse.Namespace) -> str:
+    from sparkdl.lake import Registry, ServedModel, score_partition
+
+    spark = session("sparkdl predict", args.master)
+    model = ServedModel(Registry.at(args.registry, args.name), args.int8, args.skip_invalid)
+    version, rows = score_partition(
+        model, args.as_of, args.out, lake=args.lake, spark=spark, form=args.output_format, options=args.output_option
+    )
+    if rows is None:
+        return f"{args.out} already has predictions for {args.as_of} from version {version}. Nothing was written."
+    return f"{rows:,} rows of {args.as_of}, scored with version {version}: {args.out}"

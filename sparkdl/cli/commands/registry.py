@@ -1,0 +1,19 @@
+"""List, inspect, compare and roll back the model versions in a registry."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+
+from sparkdl.cli.registry import add_registry_commands, registry_text
+
+
+def parse_args(argv: Sequence[str]) -> argparse.Namespace:
+    """Parse the arguments of `sparkdl registry`."""
+    return add_registry_commands(argparse.ArgumentParser("sparkdl").add_subparsers()).parse_args(argv)
+
+
+def run(args: argparse.Namespace) -> int:
+    """Run the registry subcommand and print its output."""
+    print(registry_text(args))
+    return 0

@@ -1,0 +1,99 @@
+"""Fine-tune the production model on new lake partitions, and promote the result if it passes evaluation.
+
+sparkdl retrain config.toml --as-of 2013-02-01
+sparkdl retrain config.toml --from 2013-02-01 --to 2013-02-20
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import datetime, timezone
+
+from sparkdl._compat import warn_deprecated
+from sparkdl.api._filesystem import files_at
+from sparkdl.cli.command import add_config_options, add_master_option, create_parser, session
+from sparkdl.config import Config, load
+from sparkdl.credentials import redact_text
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.lake import Night, Registry, retrain, retrain_range
+from sparkdl.lake.registry.run_records import NightRecord, all_records
+from sparkdl.storage.files import LocalFiles
+from sparkdl.storage.filesystems import is_remote
+from sparkdl.storage.records import write_json
+
+
+def parse_args(argv: Sequence[str]) -> argparse.Namespace:
+    """Parse the arguments of `sparkdl retrain`."""
+    parser = create_parser(__doc__, prog="sparkdl retrain")
+    parser.add_argument("conf", help="TOML configuration file with [lake] and [registry] sections")
+    parser.add_argument("--as-of", metavar="PARTITION", help="latest partition to use; later ones are ignored")
+    parser.add_argument("--from", dest="first", metavar="PARTITION", help="first partition of a backfill")
+    parser.add_argument("--to", dest="last", metavar="PARTITION", help="last partition of a backfill")
+    parser.add_argument("--dry-run", action="store_true", help="list and check the data without training")
+    parser.add_argument("--force", action="store_true", help="repeat runs that have already finished")
+    parser.add_argument("--from-scratch", action="store_true", help="do not start from the production weights")
+    parser.add_argument("--anew", action="store_true", help="deprecated alias of --from-scratch")
+    parser.add_argument("--json", metavar="FILE", help="also write the record of the last run to this JSON file")
+    add_config_options(parser)
+    add_master_option(parser)
+    args = parser.parse_args(argv)
+    if args.anew:
+        warn_deprecated("--anew", "--from-scratch")
+        args.from_scratch = True
+    return args
+
+
+def run(args: argparse.Namespace) -> int:
+    """Print the result of each retraining run and return the exit code of the last one."""
+    if (args.as_of is None) == (args.first is None) or (args.first is None) != (args.last is None):
+        raise ConfigError("Pass either --as-of for one run, or both --from and --to for a backfill.")
+    if args.first is not None and (args.dry_run or args.from_scratch):
+        raise ConfigError("--dry-run and --from-scratch cannot be used in a backfill. Use --as-of instead of --from.")
+    config = load(args.conf, args.set, args.allow_code)
+    spark = session("sparkdl retrain", args.master)
+    started = datetime.now(timezone.utc).isoformat(timespec="seconds")
+    if args.as_of is not None:
+        try:
+            result = retrain(
+                config, args.as_of, spark=spark, dry_run=args.dry_run, force=args.force, anew=args.from_scratch
+            )
+        except BaseException:
+            _write_record(_find_record(config, started), args.json)
+            raise
+        return _report(result, args.json)
+    code = 0
+    for outcome in retrain_range(config, args.first, args.last, spark=spark, force=args.force):
+        code = _report(outcome, args.json)
+        if isinstance(outcome, DataError):
+            _write_record(_find_record(config, started), args.json)
+    return code
+
+
+def _find_record(config: Config, since: str) -> NightRecord | None:
+    """Return the latest run record in the registry if that run started at or after `since`."""
+    if config.registry is None:
+        return None
+    with suppress(OSError):  # the run's own error already reports an unreadable registry
+        records = all_records(Registry.at(config.registry.path, config.registry.name))
+        return records[-1] if records and records[-1]["began"] >= since else None
+    return None
+
+
+def _write_record(record: NightRecord | None, path: str | None) -> None:
+    if record is not None and path is not None:  # schedulers read a plain path from the driver's disk
+        write_json(files_at(path) if is_remote(path) else LocalFiles(), path, record)
+
+
+def _report(result: Night | DataError, json_path: str | None) -> int:
+    """Print the result of one run, write its record if requested, and return its exit code."""
+    if isinstance(result, DataError):
+        print(f"error: {redact_text(str(result))}", file=sys.stderr)
+        return result.exit_code
+    print(result)
+    if result.path is not None:
+        print(f"record: {result.path}")
+    _write_record(result.record, json_path)
+    return 0

@@ -1,0 +1,45 @@
+"""Estimate throughput and gradient staleness for clusters of different sizes.
+
+Each strategy is simulated message by message, with the network and compute speeds in the [simulate] section.
+With simulate.compute_s = 0, the step time is measured on this machine.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections.abc import Sequence
+from pathlib import Path
+
+from sparkdl.cli.command import add_config_options, create_parser, sizes
+from sparkdl.config import load
+from sparkdl.planner.scaling import scaling_rows, table
+
+
+def parse_args(argv: Sequence[str]) -> argparse.Namespace:
+    """Parse the arguments of `sparkdl simulate`."""
+    parser = create_parser(__doc__, prog="sparkdl simulate")
+    parser.add_argument("conf", nargs="+", help="TOML configuration files to compare")
+    parser.add_argument("--workers", type=sizes, default="1..512", metavar="N,N", help="worker counts: 8,64 or 1..512")
+    parser.add_argument("--plot", metavar="FILE", help="plot throughput and efficiency to a .png, .svg or .pdf file")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON")
+    add_config_options(parser)
+    return parser.parse_args(argv)
+
+
+def run(args: argparse.Namespace) -> int:
+    """Print one row per configuration and worker count, and plot the rows if requested."""
+    stems = [Path(conf).stem for conf in args.conf]
+    names = [stem if stems.count(stem) == 1 else conf for stem, conf in zip(stems, args.conf, strict=True)]
+    configs = [load(conf, args.set, args.allow_code) for conf in args.conf]  # validate all before simulating any
+    rows = [
+        row for name, config in zip(names, configs, strict=True) for row in scaling_rows(name, config, args.workers)
+    ]
+    print(json.dumps([row._asdict() for row in rows], indent=1) if args.json else table(rows))
+    if args.plot is not None:
+        from sparkdl.planner.plot import plot
+
+        plot(rows, args.plot)
+        if not args.json:
+            print(f"plot: {args.plot}")
+    return 0

@@ -1,0 +1,189 @@
+"""Run a sparkdl command on a cluster with spark-submit, shipping the package and the configuration file.
+
+  sparkdl submit --master spark://host:7077 train config.toml
+  sparkdl submit --master yarn --deploy-mode cluster --environment env.tar.gz train config.toml
+
+Options before COMMAND that are not listed here are passed to spark-submit.
+"""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import zipfile
+from collections.abc import Sequence
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import sparkdl
+from sparkdl._text import suggest
+from sparkdl.cli.command import add_mapping_option, create_parser, quiet_jvm_environment
+from sparkdl.cli.spark_install import find_spark_submit, read_spark_defaults
+from sparkdl.config import find_relative_paths, load
+from sparkdl.credentials import redact_text
+from sparkdl.errors import ConfigError
+
+SPARK_COMMANDS = ("train", "evaluate", "predict", "tune", "retrain", "doctor", "plan")
+SWITCHES = ("-h", "--help", "-v", "--verbose", "--supervise", "--load-spark-defaults", "--dry-run", "--no-package")
+PATH_ARGUMENTS = ("model", "data", "out", "registry", "lake", "json", "plot", "links")
+LAUNCHER = 'from sparkdl.__main__ import main\n\nif __name__ == "__main__":\n    raise SystemExit(main())\n'
+SHIPPED_CONFIG = "sparkdl-config.toml"
+
+
+def parse_args(argv: Sequence[str]) -> argparse.Namespace:
+    """Split the arguments of `sparkdl submit` into its own options, those of spark-submit, and the command."""
+    parser = create_parser(__doc__, prog="sparkdl submit")
+    parser.usage, parser.allow_abbrev = "%(prog)s [OPTIONS] COMMAND [ARGS ...]", False
+    parser.add_argument("--master", metavar="URL", help="Spark master, such as yarn or spark://host:7077")
+    parser.add_argument("--deploy-mode", choices=("client", "cluster"), help="where the driver runs")
+    parser.add_argument("--environment", metavar="ARCHIVE", help="Python environment from venv-pack or conda-pack")
+    parser.add_argument("--no-package", action="store_true", help="use the sparkdl that is installed on the cluster")
+    parser.add_argument("--dry-run", action="store_true", help="stage the files and print the spark-submit command")
+    parser.add_argument("--properties-file", metavar="FILE", help="Spark properties (default: spark-defaults.conf)")
+    add_mapping_option(parser, "--conf", "Spark property")
+    for name in ("--py-files", "--files", "--archives"):
+        parser.add_argument(name, metavar="A,B", help="additional files to ship, as in spark-submit")
+    start = 0
+    while start < len(argv) and argv[start].startswith("-"):
+        start += 1 if argv[start] in SWITCHES or "=" in argv[start] else 2
+    args, passthrough = parser.parse_known_args(["--conf" if word == "-c" else word for word in argv[:start]])
+    name = argv[start] if start < len(argv) else ""
+    if name not in SPARK_COMMANDS:
+        parser.error(f"expected a command to submit; got {name!r}. {suggest(name, SPARK_COMMANDS, noun='commands')}")
+    args.passthrough, args.command = passthrough, list(argv[start:])
+    args.job = importlib.import_module(f"sparkdl.cli.commands.{name}").parse_args(argv[start + 1 :])
+    if args.job.master is not None:
+        parser.error(f"--master must come before {name!r}")
+    return args
+
+
+def run(args: argparse.Namespace) -> int:
+    """Stage the files, run spark-submit and return its exit code."""
+    staging, keep = Path(tempfile.mkdtemp(prefix="sparkdl-submit-")), False
+    try:
+        command = build_command(args, staging)
+        if args.dry_run or args.verbose:
+            print(shlex.join(map(redact_text, command)), flush=True)
+        keep = args.dry_run
+        return 0 if args.dry_run else _run_process(command, quiet=not _is_cluster_mode(args))
+    finally:
+        if not keep:
+            shutil.rmtree(staging, ignore_errors=True)
+
+
+def build_command(args: argparse.Namespace, staging: Path) -> list[str]:
+    """Validate the job, write the files to ship into `staging`, and return the spark-submit command line."""
+    properties, command, cluster_mode = _read_properties(args), list(args.command), _is_cluster_mode(args)
+    config = getattr(args.job, "conf", None)
+    if config and not args.job.allow_code:  # custom code may be importable only on the cluster
+        load(config, args.job.set)
+    # These flags replace the Spark properties instead of adding to them.
+    py_files = [args.py_files or properties.get("spark.submit.pyFiles")]
+    files = [args.files or properties.get("spark.files") or properties.get("spark.yarn.dist.files")]
+    archives = [args.archives or properties.get("spark.archives") or properties.get("spark.yarn.dist.archives")]
+    if not args.no_package:
+        py_files.append(_zip_package(staging).as_uri())
+    if args.environment:
+        archives.append(f"{_locate_environment(args.environment)}#environment")
+    if cluster_mode:
+        _reject_relative_paths(args.job)
+        if config:  # YARN and Kubernetes place --files in the driver's working directory
+            files.append(shutil.copyfile(config, staging / SHIPPED_CONFIG).as_uri())
+            command[command.index(config, 1)] = SHIPPED_CONFIG
+    launcher = staging / f"sparkdl_{command[0]}.py"
+    launcher.write_text(LAUNCHER)
+    conf = {"spark.ui.showConsoleProgress": "false"} | _choose_interpreters(args, properties) | args.conf
+    shipped = {"--py-files": py_files, "--files": files, "--archives": archives}
+    flags = [
+        ("--master", args.master),
+        ("--deploy-mode", args.deploy_mode),
+        ("--properties-file", args.properties_file),
+    ]
+    flags += [(flag, ",".join(filter(None, paths))) for flag, paths in shipped.items()]
+    flags += [("--conf", f"{key}={value}") for key, value in conf.items()]
+    words = [word for flag, value in flags if value for word in (flag, value)]
+    return [str(find_spark_submit()), *words, *args.passthrough, str(launcher), *command]
+
+
+def _read_properties(args: argparse.Namespace) -> dict[str, str]:
+    defaults = read_spark_defaults() if "--load-spark-defaults" in args.passthrough else {}
+    return {**defaults, **read_spark_defaults(args.properties_file), **args.conf}
+
+
+def _is_cluster_mode(args: argparse.Namespace) -> bool:
+    return (args.deploy_mode or _read_properties(args).get("spark.submit.deployMode")) == "cluster"
+
+
+def _choose_interpreters(args: argparse.Namespace, properties: dict[str, str]) -> dict[str, str]:
+    """Return the Spark properties that select Python for the driver and the executors."""
+    local = (args.master or properties.get("spark.master") or os.environ.get("MASTER", "local")).startswith("local")
+    interpreters = {}
+    if args.environment and local:
+        raise ConfigError("--environment requires a cluster, but the Spark master is local. Pass --master.")
+    if args.environment:
+        interpreters = dict.fromkeys(
+            ("spark.pyspark.python", "spark.pyspark.driver.python"), "./environment/bin/python"
+        )
+    elif local:
+        interpreters["spark.pyspark.python"] = sys.executable
+    if not _is_cluster_mode(args):
+        interpreters["spark.pyspark.driver.python"] = sys.executable
+    return interpreters
+
+
+def _locate_environment(archive: str) -> str:
+    if urlsplit(archive).scheme:
+        return archive
+    if not os.path.isfile(archive):
+        raise ConfigError(f"--environment must be an archive from venv-pack or conda-pack; {archive} is not a file.")
+    return Path(archive).absolute().as_uri()
+
+
+def _reject_relative_paths(job: argparse.Namespace) -> None:
+    """Raise ConfigError for paths that would resolve inside the driver's temporary container."""
+    relative = dict(find_relative_paths(job.conf, job.set)) if hasattr(job, "conf") else {}
+    for name in PATH_ARGUMENTS:
+        path = getattr(job, name, None)
+        if isinstance(path, str) and not (urlsplit(path).scheme or os.path.isabs(path) or path in relative.values()):
+            relative[name] = path
+    if relative:
+        listing = ", ".join(f"{name} = {path!r}" for name, path in relative.items())
+        raise ConfigError(
+            "Relative paths cannot be used in cluster deploy mode, because the driver runs in a temporary container; "
+            f"got {listing}. Use locations on shared storage, such as hdfs:///data/train or s3a://bucket/model."
+        )
+
+
+def _zip_package(staging: Path) -> Path:
+    """Write the running sparkdl package to an importable archive and return its path."""
+    package, target = Path(sparkdl.__file__).parent, staging / "sparkdl.zip"
+    if package.parent.is_file():  # already imported from an archive
+        return shutil.copyfile(package.parent, target)
+    with zipfile.ZipFile(target, "w", zipfile.ZIP_DEFLATED, strict_timestamps=False) as archive:
+        for path in sorted(package.rglob("*")):
+            if "__pycache__" not in path.parts:
+                archive.write(path, path.relative_to(package.parent))
+    return target
+
+
+def _run_process(command: list[str], *, quiet: bool) -> int:
+    """Run spark-submit until it exits, forwarding SIGINT and SIGTERM so that a scheduler can stop the job."""
+    env = {name: value for name, value in os.environ.items() if not name.startswith("PYSPARK_DRIVER_PYTHON")}
+    with subprocess.Popen(command, env=env | (quiet_jvm_environment() if quiet else {})) as process:
+        previous = {
+            number: signal.signal(number, lambda received, _: process.send_signal(received))
+            for number in (signal.SIGINT, signal.SIGTERM)
+        }
+        try:
+            code = process.wait()
+        finally:
+            for number, handler in previous.items():
+                signal.signal(number, handler)
+    return code if code >= 0 else 128 - code

@@ -1,0 +1,74 @@
+"""Train a model, evaluate it on the test set if there is one, and save it.
+
+  sparkdl train --data train.csv --label income --output model
+  sparkdl train config.toml --set training.epochs=20
+
+Without a configuration file, every column except the label is a feature.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections.abc import Sequence
+
+from sparkdl.cli import job
+from sparkdl.cli.autoconfig import add_data_options, infer_config
+from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_option, create_parser, session
+from sparkdl.cli.saving import check_output
+from sparkdl.config import Config, load
+from sparkdl.train import INTERRUPTED
+
+CONFIG_KEYS = {"data": "data.train", "test": "data.test", "label": "data.label", "output": "output.model"}
+
+
+def parse_args(argv: Sequence[str]) -> argparse.Namespace:
+    """Parse the arguments of `sparkdl train`, translating shorthand flags into `--set` overrides."""
+    parser = create_parser(__doc__, prog="sparkdl train")
+    parser.add_argument("conf", nargs="?", help="TOML configuration file")
+    add_data_options(parser, required=False)
+    parser.add_argument("--output", metavar="FOLDER", help="folder to save the model in")
+    parser.add_argument("--overwrite", action="store_true", help="replace an existing model")
+    parser.add_argument("--profile", action="store_true", help="print the time spent per phase and layer")
+    add_config_options(parser)
+    add_master_option(parser)
+    args = parser.parse_args(argv)
+    if args.conf is None and (missing := [name for name in ("data", "label", "output") if not getattr(args, name)]):
+        parser.error(f"pass a configuration file, or all of --data, --label and --output (--{missing[0]} is missing)")
+    if args.conf is not None and (args.features or args.exclude or args.task):
+        parser.error("--features, --exclude and --task cannot be combined with a configuration file; use --set")
+    values = {key: getattr(args, name) for name, key in CONFIG_KEYS.items()}
+    values |= {"data.format": args.format, "output.overwrite": args.overwrite, "training.profile": args.profile}
+    values = {key: value for key, value in values.items() if value}
+    values |= {f"data.options.{key}": value for key, value in args.option.items()}
+    args.set = [*(f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in values.items()), *args.set]
+    return args
+
+
+def run(args: argparse.Namespace) -> int:
+    """Train and print the network summary, the final metrics and the output paths."""
+    config = load(args.conf, args.set, args.allow_code) if args.conf else _configure_from_data(args)
+    spark = None if config.training.master else session("sparkdl train", args.master)
+    if args.verbose:
+        print(job.format_config(config))
+    outcome = job.train(config, spark, on_start=lambda task: print(job.format_network(task, args.verbose)))
+    if outcome.model.profile is not None:
+        print(outcome.model.profile.table())
+    print(outcome.report())
+    return INTERRUPT_CODE if outcome.model.stop_reason == INTERRUPTED else 0
+
+
+def _configure_from_data(args: argparse.Namespace) -> Config:
+    """Build the configuration that `sparkdl init` would write, with the `--set` overrides applied."""
+    # The features are not known yet, so overrides that refer to them must wait.
+    prefixes = ("training.", "output.", "data.train", "data.label", "data.format", "data.options")
+    prefixes += ("data.weight", "data.valid_column")
+    overrides = [override for override in args.set if override.startswith(prefixes)]
+    draft = load(None, overrides, defaults={"data": {"features": [""]}})
+    spark = None if draft.training.master else session("sparkdl train", args.master)
+    check_output(draft.output)
+    inferred = infer_config(args, spark, draft.data)
+    config = load(None, args.set, args.allow_code, defaults=inferred.to_dict())
+    task = "classification" if config.loss.target == "classes" else "regression"
+    print(f"task: {task} of {config.data.spec.label!r} from {len(config.data.spec.features)} feature column(s)")
+    return config

@@ -1,0 +1,37 @@
+"""Run the hyperparameter search in the [tune] section of a configuration, and save the best model.
+
+sparkdl tune config.toml
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+
+from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_option, create_parser, session
+from sparkdl.cli.tuning import run_tuning
+from sparkdl.config import load
+from sparkdl.tuning.results import trial_line
+
+
+def parse_args(argv: Sequence[str]) -> argparse.Namespace:
+    """Parse the arguments of `sparkdl tune`."""
+    parser = create_parser(__doc__, prog="sparkdl tune")
+    parser.add_argument("conf", help="TOML configuration file")
+    add_config_options(parser)
+    add_master_option(parser)
+    return parser.parse_args(argv)
+
+
+def run(args: argparse.Namespace) -> int:
+    """Run the search, printing each trial as it finishes and a summary at the end."""
+    config = load(args.conf, args.set, args.allow_code)
+    spark = None if config.training.master else session("sparkdl tune", args.master)
+    outcome = run_tuning(config, spark, on_trial=lambda record: print(trial_line(record), flush=True))
+    print(f"\n{outcome.report()}")
+    if outcome.job is not None:
+        return 0
+    folder = config.tune.folder
+    advice = f"run the same command to resume from {folder}" if folder else "set tune.folder to make a search resumable"
+    print(f"\nstopped; {advice}")
+    return INTERRUPT_CODE

@@ -1,0 +1,49 @@
+"""Capture sparkdl's logged warnings for display on the dashboard."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+
+from sparkdl.credentials import redact_text
+
+__all__ = ["LogEntry", "WarningHandler", "listener"]
+
+PACKAGE = "sparkdl"
+LogEntry = tuple[float, str, str]
+"""Unix time, level name and message of a log record."""
+
+
+class WarningHandler(logging.Handler):
+    """Routes each warning to the fit on the same thread. Warnings from sparkdl's helper threads go to all fits."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self._subscribers: dict[Callable[[LogEntry], None], int] = {}
+
+    def add(self, callback: Callable[[LogEntry], None]) -> None:
+        """Subscribe a callback to the warnings of the current thread."""
+        self._subscribers[callback] = threading.get_ident()
+        logging.getLogger(PACKAGE).addHandler(self)
+
+    def remove(self, callback: Callable[[LogEntry], None]) -> None:
+        """Unsubscribe a callback."""
+        self._subscribers.pop(callback, None)
+        if not self._subscribers:
+            logging.getLogger(PACKAGE).removeHandler(self)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Notify the subscribers. If logging is unconfigured, also print the record as Python would."""
+        message = (time.time(), record.levelname.lower(), redact_text(record.getMessage()))
+        for callback, thread in [*self._subscribers.items()]:
+            if record.thread == thread or (record.threadName or "").startswith(PACKAGE):
+                callback(message)
+        unconfigured = not logging.getLogger().handlers and logging.getLogger(PACKAGE).handlers == [self]
+        if unconfigured and logging.lastResort is not None:
+            logging.lastResort.handle(record)
+
+
+listener = WarningHandler()
+"""The handler shared by all fits in this process."""

@@ -1,0 +1,50 @@
+"""Static metadata of a fit: network, data, hyperparameters and library versions."""
+
+from __future__ import annotations
+
+import platform
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+import sparkdl
+from sparkdl.credentials import redact
+from sparkdl.dashboard.network import describe_network
+from sparkdl.data import DataInfo
+from sparkdl.nn import Model
+
+__all__ = ["describe_fit"]
+
+MAX_NAMES = 60  # column or class names listed on the page
+LIBRARIES = ("numpy", "pyarrow", "pyspark")
+
+
+def describe_fit(model: Model, info: DataInfo, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Describe a fit as a JSON object of bounded size. `settings` maps dotted configuration keys to values."""
+    return {
+        "network": describe_network(model),
+        "parameters": model.layout.num_trainable,
+        "data": _describe_data(info),
+        "settings": {key: str(value)[:200] for key, value in redact(dict(settings)).items() if value is not None},
+        "versions": {
+            "sparkdl": sparkdl.__version__,
+            "Python": platform.python_version(),
+            **{name: sys.modules[name].__version__ for name in LIBRARIES if name in sys.modules},
+        },
+    }
+
+
+def _describe_data(info: DataInfo) -> dict[str, Any]:
+    names, classes = info.spec.features, () if info.labels is None else info.labels.classes
+    counts = info.class_counts or ()
+    return {
+        "label": info.spec.label,
+        "features": [*names[:MAX_NAMES]],
+        "features_in_all": len(names),
+        "training_rows": info.train_rows,
+        "validation_rows": info.valid_rows,
+        "refused": info.refused,
+        "classes": [str(name)[:80] for name in classes[:MAX_NAMES]],
+        "classes_in_all": len(classes),
+        "class_rows": [*counts[:MAX_NAMES]],
+    }

@@ -1,0 +1,107 @@
+"""The spark-submit command line that `sparkdl submit` builds. No test here contacts a cluster."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+import pytest
+
+import sparkdl
+from sparkdl.__main__ import main
+from sparkdl.cli.commands.submit import build_command, parse_args
+from tests.support.spark_processes import ROOT, environment
+
+YARN = "--master yarn --deploy-mode cluster"
+
+
+@pytest.fixture(autouse=True)
+def _project_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("SPARK_CONF_DIR", str(tmp_path))
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    shutil.copy(ROOT / "conf/wine.toml", "config.toml")
+    Path("env.tar.gz").touch()
+    Path("staging").mkdir()
+
+
+def build(arguments: str) -> list[str]:
+    return build_command(parse_args(shlex.split(arguments)), Path("staging").absolute())
+
+
+def value_of(command: list[str], flag: str) -> str:
+    return command[command.index(flag) + 1]
+
+
+def test_options_pass_through_and_shipped_files_extend_the_defaults() -> None:
+    Path("spark-defaults.conf").write_text(
+        "# site\nspark.master yarn\nspark.submit.pyFiles = hdfs\\:///a.zip,\\\n b.py\n"
+    )
+    command = build("--name train --supervise --queue=ml -c spark.x=a=b --environment env.tar.gz train config.toml")
+    assert command[-7:-3] == ["--name", "train", "--supervise", "--queue=ml"]
+    assert command[-2:] == ["train", "config.toml"]
+    assert value_of(command, "--py-files") == f"hdfs:///a.zip,b.py,{Path.cwd().as_uri()}/staging/sparkdl.zip"
+    assert value_of(command, "--archives").endswith("/env.tar.gz#environment")
+    assert {
+        "spark.x=a=b",
+        "spark.pyspark.python=./environment/bin/python",
+        f"spark.pyspark.driver.python={sys.executable}",
+    } <= {*command}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (f"{YARN} train config.toml", "data.train = '../data/wine/train.parquet'"),
+        ("--conf spark.submit.deployMode=cluster train --data /t.csv --label y --output m", "got output.model = 'm'."),
+        (f"{YARN} predict hdfs:///m /new.csv scored", "got out = 'scored'."),
+        (f"{YARN} train config.toml --set training.epoch=1", "training.epochs"),
+        (f"{YARN} --environment missing.tar.gz doctor", "missing.tar.gz is not a file"),
+        ("--environment env.tar.gz doctor", "--environment requires a cluster"),
+    ],
+)
+def test_invalid_job_is_rejected_before_submission(
+    arguments: str, message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["submit", "--dry-run", "--no-package", *arguments.split()]) == 2
+    assert message in capsys.readouterr().err
+    assert not list(Path().glob("sparkdl-submit-*"))
+
+
+def test_dry_run_masks_credentials(capsys: pytest.CaptureFixture[str]) -> None:
+    assert (
+        main(["submit", "--dry-run", "--no-package", "--conf", "spark.hadoop.fs.s3a.secret.key=made-up-1", "doctor"])
+        == 0
+    )
+    output = capsys.readouterr().out
+    assert "secret.key=" in output
+    assert "made-up-1" not in output
+
+
+def test_documented_cluster_recipes_build() -> None:
+    text = (ROOT / "docs/clusters.md").read_text().replace("\\\n", "")
+    Path("config.toml").write_text(re.findall(r"```toml\n(.*?)```", text, re.DOTALL)[0])
+    recipes = re.findall(r"^sparkdl submit (.*--deploy-mode cluster.*)", text, re.MULTILINE)
+    assert [value_of(build(recipe), "--master")[:4] for recipe in recipes] == ["yarn", "k8s:"]
+
+
+@pytest.mark.long
+def test_cluster_mode_driver_needs_only_the_shipped_files(tmp_path: Path) -> None:
+    """Copies the files into an empty working directory, as YARN and Kubernetes do, and runs the driver there."""
+    keys = [f"data.{split}={ROOT}/data/wine/{split}.parquet" for split in ("train", "test")]
+    keys += [f"output.model={tmp_path}/model", "training.master=threads", "training.epochs=1"]
+    command = build(f"{YARN} train config.toml " + shlex.join(f"--set={key}" for key in keys))
+    launcher, *arguments = command[command.index("train") - 1 :]
+    Path("container").mkdir()
+    for uri in (launcher, value_of(command, "--files"), value_of(command, "--py-files")):
+        shutil.move(unquote(urlsplit(uri).path), "container")
+    Path("config.toml").unlink()
+    env = environment(PYTHONPATH="sparkdl.zip")
+    subprocess.run([sys.executable, Path(launcher).name, *arguments], cwd="container", env=env, check=True, timeout=500)
+    assert len(sparkdl.load(str(tmp_path / "model")).classes) == 3
+    assert (tmp_path / "model/report.html").exists()
