@@ -1,4 +1,4 @@
-"""Says whether a Spark cluster is fit to train on, and what to change."""
+"""Check that a Spark cluster is ready for training, and suggest fixes."""
 
 from sparkdl.doctor.examination import examine
 from sparkdl.doctor.findings import CheckResult, Diagnosis

@@ -1,4 +1,4 @@
-"""The course of an examination: settings first, then what every host has, then what all tasks do together."""
+"""Run the cluster checks in order: Spark settings, executor environments, then the network."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from sparkdl.backends.rendezvous import toward_driver
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.comm import TransportOptions
 from sparkdl.data.spark.session import is_connect
-from sparkdl.doctor.checks import Facts, of_hosts, of_trials
+from sparkdl.doctor.checks import Facts, check_hosts, check_network
 from sparkdl.doctor.findings import CheckResult, Diagnosis
-from sparkdl.doctor.host import look_around
+from sparkdl.doctor.host import inspect_host
 from sparkdl.doctor.tasks import (
     busy_slots,
     container_bytes,
@@ -28,37 +28,47 @@ from sparkdl.errors import ConfigError, SparkdlError
 
 __all__ = ["examine"]
 
-MOST = 512  # tasks: they tell enough, and each connects with all others
-NEEDED = ("Python", "packages", "sparkdl")  # for tasks to connect with one another
+MAX_TASKS = 512  # the network probe connects every pair of tasks
+PREREQUISITES = ("Python", "packages", "sparkdl")  # checks that must pass before the network probe can run
 
 
 def examine(spark: SparkSession, workers: int = 0, network: TransportOptions | None = None) -> Diagnosis:
-    """Says whether the session's cluster is fit to train on so many workers (0: as many as it has task slots).
+    """Check that a cluster is ready for training by running two short Spark jobs.
 
-    network: how workers are to connect, as `strategy.network` says. Two small jobs find out, in some seconds. What they
-    cannot find out is a finding, too. Errors: ConfigError for a session of Spark Connect.
+    Args:
+        spark: A classic Spark session on the cluster.
+        workers: Number of workers to check for, or 0 for the default of a fit.
+        network: Connection options, as in `strategy.network`.
+
+    Returns:
+        One result per check. Problems with the cluster are reported here instead of being raised.
+
+    Raises:
+        ConfigError: If `spark` is a Spark Connect session.
     """
     if is_connect(spark):
-        raise ConfigError("a cluster is examined from inside: run jobs/doctor.py there by spark-submit.")
+        raise ConfigError("Cluster checks do not work over Spark Connect. Run `sparkdl submit doctor` on the cluster.")
     context, backend = spark.sparkContext, SparkBackend(spark)
-    findings = [*_versions(context)]
+    findings = [*_check_versions(context)]
     slots = settled_slots(backend, workers)
-    findings.append(_allocation(slots.dynamic))
-    free = max(0, (slots.tasks or 0) - busy_slots(context))
-    findings.append(_slots(slots.tasks or 0, free, workers))
-    tasks = min(MOST, free, workers or MOST)
-    if slots.dynamic:  # executors start with the first job
-        tasks = tasks or workers or 1
-    if tasks:
-        found = _hosts(context, tasks)
-        findings += found
-        if all(finding.status != "error" or finding.check not in NEEDED for finding in found):
+    findings.append(CheckResult("dynamic allocation", "ok", "on" if slots.dynamic else "off"))
+    if slots.dynamic:  # executors start on demand
+        available = min(workers or slots.default or 1, slots.limit or MAX_TASKS)
+        summary = f"{slots.tasks or 0} now, up to {slots.limit or 'any number'} on demand"
+    else:
+        available = max(0, (slots.tasks or 0) - busy_slots(context))
+        summary = f"{available} free of {slots.tasks or 0}"
+    findings.append(_check_slots(summary, available, workers))
+    if tasks := min(MAX_TASKS, available, workers or MAX_TASKS):
+        host_results = _run_host_checks(context, tasks)
+        findings += host_results
+        if all(finding.status != "error" or finding.check not in PREREQUISITES for finding in host_results):
             options = toward_driver(network or TransportOptions(), backend.driver_host)
-            findings += _together(context, tasks, slots.dynamic, options)
+            findings += _run_network_checks(context, tasks, options)
     return Diagnosis(tuple(findings))
 
 
-def _versions(context: SparkContext) -> Iterator[CheckResult]:
+def _check_versions(context: SparkContext) -> Iterator[CheckResult]:
     jvm: Any = context._jvm
     yield CheckResult("Java", "ok", str(jvm.java.lang.System.getProperty("java.version")))
     value = f"{context.version} at {context.master}"
@@ -69,46 +79,32 @@ def _versions(context: SparkContext) -> Iterator[CheckResult]:
         yield CheckResult("Spark", "warning", f"{value}; the driver's pyspark is {pyspark.__version__}", remedy)
 
 
-def _allocation(dynamic: bool) -> CheckResult:
-    check = "dynamic allocation"
-    if not dynamic:
-        return CheckResult(check, "ok", "off")
-    remedy = "set spark.dynamicAllocation.enabled=false and the number of executors"
-    return CheckResult(
-        check, "warning", "on: workers train through the driver only (tree aggregation), which is slower", remedy
-    )
-
-
-def _slots(count: int, free: int, workers: int) -> CheckResult:
-    value = f"{free} free of {count}" + (f", for {workers} workers" if workers else "")
+def _check_slots(summary: str, free: int, workers: int) -> CheckResult:
+    value = summary + (f", for {workers} workers" if workers else "")
     if free >= max(1, workers):
         return CheckResult("task slots", "ok", value)
-    remedy = "add executors or cores, end other jobs of this application, or lower training.workers"
+    remedy = "add executors or cores, stop other jobs in this application, or lower training.workers"
     return CheckResult("task slots", "error", value, remedy)
 
 
-def _hosts(context: SparkContext, tasks: int) -> list[CheckResult]:
-    """What tasks find out by themselves; or one finding, where Python does not run there."""
+def _run_host_checks(context: SparkContext, tasks: int) -> list[CheckResult]:
+    """Check the executors' environments. Return a single error if Python does not start there."""
     try:
-        found = facts_of(context, tasks)
+        facts = facts_of(context, tasks)
     except SparkdlError as e:
-        value = f"{context.pythonExec} does not run on the executors: {_line(e)}"
-        remedy = "name an interpreter in PYSPARK_PYTHON that every node has, of the driver's version"
+        value = f"{context.pythonExec} does not run on the executors: {_to_single_line(e)}"
+        remedy = "set PYSPARK_PYTHON to an interpreter that exists on every node and matches the driver's version"
         return [CheckResult("Python", "error", value, remedy)]
-    driver = Facts(**next(look_around(())))
-    return of_hosts(found, driver, task_cpus(context), container_bytes(context))
+    driver = Facts(**next(inspect_host(())))
+    return check_hosts(facts, driver, task_cpus(context), container_bytes(context))
 
 
-def _together(context: SparkContext, tasks: int, dynamic: bool, options: TransportOptions) -> list[CheckResult]:
-    """What the tasks of a barrier stage find out."""
-    if dynamic:
-        remedy = "turn dynamic allocation off, and run this again"
-        return [CheckResult("connections", "warning", "not tried, since tasks cannot wait for one another", remedy)]
+def _run_network_checks(context: SparkContext, tasks: int, options: TransportOptions) -> list[CheckResult]:
     try:
-        return of_trials(trials_of(context, tasks, options))
+        return check_network(trials_of(context, tasks, options))
     except (SparkdlError, OSError) as e:
-        return [CheckResult("connections", "error", _line(e), "look at the executors' logs")]
+        return [CheckResult("connections", "error", _to_single_line(e), "check the executor logs")]
 
 
-def _line(error: Exception) -> str:
+def _to_single_line(error: Exception) -> str:
     return " ".join(str(error).split())

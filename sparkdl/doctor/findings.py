@@ -1,8 +1,10 @@
-"""What an examination has found, as a table and as plain values."""
+"""Results of the cluster checks."""
 
 from __future__ import annotations
 
 from typing import Any, Literal, NamedTuple
+
+from sparkdl._text import format_table
 
 __all__ = ["CheckResult", "Diagnosis"]
 
@@ -10,7 +12,14 @@ Status = Literal["ok", "warning", "error"]
 
 
 class CheckResult(NamedTuple):
-    """One check: the value seen, and what to change unless all is well."""
+    """The result of one cluster check.
+
+    Attributes:
+        check: Name of the check, such as "task slots".
+        status: "ok", "warning", or "error" if training cannot start.
+        value: Description of the observed state.
+        remedy: Suggested fix. Empty if the status is "ok".
+    """
 
     check: str
     status: Status
@@ -19,22 +28,30 @@ class CheckResult(NamedTuple):
 
 
 class Diagnosis(NamedTuple):
-    """All findings. Its str() is one line for each."""
+    """The results of all cluster checks. `str()` formats one line per check.
+
+    Attributes:
+        findings: The results, in the order the checks ran.
+    """
 
     findings: tuple[CheckResult, ...]
 
     @property
     def fit(self) -> bool:
-        """Whether training can start: there are warnings at most."""
+        """Whether training can start, that is, no check reported an error."""
         return all(finding.status != "error" for finding in self.findings)
 
     def to_json(self) -> dict[str, Any]:
-        """As plain values: `fit`, and `findings` with `check`, `status`, `value` and `remedy`."""
+        """Convert the results to a JSON object.
+
+        Returns:
+            A dict with the boolean "fit" and a list of "findings", each with the fields of `CheckResult`.
+        """
         return {"fit": self.fit, "findings": [finding._asdict() for finding in self.findings]}
 
     def __str__(self) -> str:
-        width = max((len(finding.check) for finding in self.findings), default=0)
-        return "\n".join(
-            f"{status:<7}  {check:<{width}}  {value}" + (f" -> {remedy}" if remedy else "")
+        rows = (
+            (f"{status:<7}", check, f"{value} -> {remedy}" if remedy else value)
             for check, status, value, remedy in self.findings
         )
+        return format_table(rows, align="<")

@@ -1,22 +1,25 @@
-"""What the tasks of a barrier stage try together: to reach the driver and each other, and to compute at the same time.
+"""Probe driver reachability, links between tasks, and compute speed, using the same transport as training.
 
-They connect as workers do that train, by the package's own transport.
+The tasks exchange addresses through the driver, because barrier stages are unavailable under dynamic allocation.
 """
 
 from __future__ import annotations
 
+import hashlib
+import json
+import secrets
 import socket
 import socketserver
 import struct
 import threading
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
-from pyspark import BarrierTaskContext
 
 from sparkdl.comm import TransportOptions, connect
 from sparkdl.comm.arena_allreduce import arenas
@@ -26,29 +29,37 @@ from sparkdl.comm.topology import Hosts
 from sparkdl.comm.transport.addresses import listen
 from sparkdl.errors import SparkdlError
 
-__all__ = ["NetworkSetup", "NetworkTrial", "telling_the_time", "try_together"]
+__all__ = ["NetworkSetup", "NetworkTrial", "probe_network", "serve_probes"]
 
-REACH_S = 5.0  # for the driver to answer
-CONNECT_S = 20.0  # for all tasks to connect with one another
-PRODUCT, PRODUCTS_S = 256, 0.3  # rows of the matrices that are multiplied, for so long
+DRIVER_TIMEOUT_S = 5.0
+CONNECT_S = 20.0  # timeout for connections between tasks
+MATRIX_SIZE, BENCHMARK_S = 256, 0.3
+MAX_MESSAGE_BYTES = 1 << 16
 TIME = struct.Struct("!d")
 
 
 class NetworkSetup(NamedTuple):
-    """What all tasks must know: the driver's address, the secret of this examination, and how to connect."""
+    """Parameters sent to each of the `size` probe tasks. They wait up to `start_timeout_s` for one another."""
 
     driver: tuple[str, int]
     secret: bytes
     options: TransportOptions
+    size: int
+    start_timeout_s: float
 
 
 class NetworkTrial(NamedTuple):
-    """What one task has met with.
+    """The network and speed measurements of one task.
 
-    unreached: why the driver was not reached, or "". apart_s: by how much its clock and the driver's differ at least.
-    gflops: 10^9 operations a second of a matrix product while all tasks multiply. separated: why the tasks could not
-    connect, or "". between, within: links between hosts, and between the tasks of one. shares_memory: whether the tasks
-    of each host do.
+    Attributes:
+        host: Host name.
+        unreached: Error from connecting to the driver, or "".
+        apart_s: Lower bound on the clock skew against the driver.
+        gflops: Matrix multiplication speed while all tasks compute.
+        separated: Error from connecting to the other tasks, or "".
+        between: Latency and bandwidth between hosts.
+        within: Latency and bandwidth within a host.
+        shares_memory: Whether tasks on the same host can use shared memory.
     """
 
     host: str
@@ -61,75 +72,101 @@ class NetworkTrial(NamedTuple):
     shares_memory: bool = True
 
 
-class _Clock(socketserver.BaseRequestHandler):
-    def handle(self) -> None:
-        self.request.sendall(TIME.pack(time.time()))
-
-
 @contextmanager
-def telling_the_time(options: TransportOptions) -> Iterator[tuple[str, int]]:
-    """While the context is open, whoever connects to its address is told the time here, as `TIME`."""
-    with socketserver.ThreadingTCPServer(("", 0), _Clock, bind_and_activate=False) as server:
+def serve_probes(options: TransportOptions, size: int, start_timeout_s: float) -> Iterator[NetworkSetup]:
+    """Run the driver's side of the probe: send each client the time, then serve one allgather over `size` tasks."""
+    secret, barrier, messages = secrets.token_bytes(32), threading.Barrier(size), [""] * size
+
+    class Handler(socketserver.StreamRequestHandler):
+        timeout = CONNECT_S
+
+        def handle(self) -> None:
+            with suppress(OSError, ValueError, threading.BrokenBarrierError):
+                self.wfile.write(TIME.pack(time.time()))
+                if secrets.compare_digest(self.rfile.read(32), hashlib.sha256(secret).digest()):
+                    rank, message = json.loads(self.rfile.readline(MAX_MESSAGE_BYTES))
+                    messages[rank] = message
+                    barrier.wait(start_timeout_s)
+                    reply = json.dumps(messages).encode()
+                    barrier.wait(CONNECT_S)  # all replies are built before the next round overwrites a message
+                    self.wfile.write(reply)
+
+    with socketserver.ThreadingTCPServer(("", 0), Handler, bind_and_activate=False) as server:
         server.socket.close()
         server.socket, server.daemon_threads = listen(options), True
-        thread = threading.Thread(target=server.serve_forever, args=(0.1,), name="sparkdl-clock", daemon=True)
+        thread = threading.Thread(target=server.serve_forever, args=(0.1,), name="sparkdl-probe", daemon=True)
         thread.start()
         try:
-            yield server.socket.getsockname()[:2]
+            yield NetworkSetup(server.socket.getsockname()[:2], secret, options, size, start_timeout_s)
         finally:
+            barrier.abort()
             server.shutdown()
             thread.join()
 
 
-def try_together(setup: NetworkSetup, numbers: Iterable[int]) -> Iterator[NetworkTrial]:
-    """Yields what one task of a barrier stage has met with."""
-    list(numbers)  # a task that leaves input unread costs its worker
-    context = BarrierTaskContext.get()
-    assert isinstance(context, BarrierTaskContext)
-    unreached, apart_s = "", 0.0
+def probe_network(setup: NetworkSetup, numbers: Iterable[int]) -> Iterator[NetworkTrial]:
+    """Run the probes of one task and yield its measurements. The task's partition holds only its rank."""
+    (rank,), host = numbers, socket.gethostname()
     try:
-        apart_s = _apart_s(setup.driver)
+        trial = NetworkTrial(host, "", _measure_clock_skew(setup.driver), 0.0)
     except OSError as e:
-        unreached = str(e)
-    context.barrier()
-    alone = NetworkTrial(socket.gethostname(), unreached, apart_s, _gflops())
-    yield _connected(setup, context, alone)
+        yield NetworkTrial(host, str(e), 0.0, _measure_gflops(), "not tested, because the driver is unreachable")
+        return
+    try:
+        _allgather(setup, rank, "")  # so that all tasks compute at the same time
+    except OSError as e:
+        yield trial._replace(gflops=_measure_gflops(), separated=str(e))
+    else:
+        yield _measure_links(setup, rank, trial._replace(gflops=_measure_gflops()))
 
 
-def _apart_s(driver: tuple[str, int]) -> float:
-    """The driver's time is read between two looks at the clock here: a difference is what lies outside of these."""
+def _allgather(setup: NetworkSetup, rank: int, message: str) -> list[str]:
+    """Send a message to the driver and return the messages of all ranks."""
+    with socket.create_connection(setup.driver, CONNECT_S) as connection, connection.makefile("rb") as stream:
+        connection.sendall(hashlib.sha256(setup.secret).digest() + json.dumps([rank, message]).encode() + b"\n")
+        connection.settimeout(setup.start_timeout_s + CONNECT_S)
+        reply = stream.read()[TIME.size :]
+    if not reply:
+        raise ConnectionError(
+            f"fewer than {setup.size} tasks started and reached the driver within {setup.start_timeout_s:.0f} s"
+        )
+    return list(json.loads(reply))
+
+
+def _measure_clock_skew(driver: tuple[str, int]) -> float:
+    """Return a lower bound on clock skew: how far the driver's time falls outside the request's round trip."""
     before = time.time()
-    with socket.create_connection(driver, REACH_S) as connection, connection.makefile("rb") as answer:
+    with socket.create_connection(driver, DRIVER_TIMEOUT_S) as connection, connection.makefile("rb") as answer:
         text = answer.read(TIME.size)
     after = time.time()
     if len(text) < TIME.size:
-        raise ConnectionError("the connection was cut")
-    (told,) = TIME.unpack(text)
-    return float(max(0.0, before - told, told - after))
+        raise ConnectionError("the driver closed the connection")
+    (driver_time,) = TIME.unpack(text)
+    return float(max(0.0, before - driver_time, driver_time - after))
 
 
-def _gflops() -> float:
-    """Of the fastest of many products, which other programs have disturbed least."""
-    a = np.ones((PRODUCT, PRODUCT), np.float32)
-    best, end = float("inf"), time.perf_counter() + PRODUCTS_S
+def _measure_gflops() -> float:
+    """Measure matrix multiplication speed in GFLOP/s, using the fastest repetition to filter out noise."""
+    a = np.ones((MATRIX_SIZE, MATRIX_SIZE), np.float32)
+    best, end = float("inf"), time.perf_counter() + BENCHMARK_S
     while (start := time.perf_counter()) < end:
         a @ a
         best = min(best, time.perf_counter() - start)
-    return 2e-9 * PRODUCT**3 / best
+    return 2e-9 * MATRIX_SIZE**3 / best
 
 
-def _connected(setup: NetworkSetup, context: BarrierTaskContext, alone: NetworkTrial) -> NetworkTrial:
-    """With what the connections of all tasks have shown."""
-    rank, size = context.partitionId(), len(context.getTaskInfos())
+def _measure_links(setup: NetworkSetup, rank: int, trial: NetworkTrial) -> NetworkTrial:
+    """Connect to the other tasks and return `trial` with the link measurements added."""
+    size, allgather = setup.size, partial(_allgather, setup, rank)
     options = replace(setup.options, connect_timeout_s=CONNECT_S, timeout_s=CONNECT_S, operation_timeout_s=CONNECT_S)
     try:
-        with connect(rank, size, context.allGather, setup.secret, job_id="doctor", options=options) as t:
+        with connect(rank, size, allgather, setup.secret, job_id="doctor", options=options) as t:
             hosts = Hosts.of(t.hosts)
-            heads = [ranks[0] for ranks in hosts.members]
-            return alone._replace(
-                between=measure_link(t, [heads]) if len(heads) > 1 else None,
-                within=measure_link(t, hosts.members) if len(heads) < size else None,
-                shares_memory=len(arenas(t).members) == len(heads),
+            leaders = [ranks[0] for ranks in hosts.members]
+            return trial._replace(
+                between=measure_link(t, [leaders]) if len(leaders) > 1 else None,
+                within=measure_link(t, hosts.members) if len(leaders) < size else None,
+                shares_memory=len(arenas(t).members) == len(leaders),
             )
     except (SparkdlError, OSError) as e:
-        return alone._replace(separated=str(e))
+        return trial._replace(separated=str(e))

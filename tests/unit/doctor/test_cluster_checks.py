@@ -1,4 +1,4 @@
-"""What the doctor says of facts: each defect as one finding, with the host that has it and a remedy."""
+"""Each cluster problem produces one check result that names the host and a fix."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ import pytest
 
 from sparkdl.comm.cost import LinkCost
 from sparkdl.doctor import CheckResult, Diagnosis
-from sparkdl.doctor.checks import Facts, of_hosts, of_trials
+from sparkdl.doctor.checks import Facts, check_hosts, check_network
 from sparkdl.doctor.host import PACKAGES
 from sparkdl.doctor.network import NetworkTrial
 
 GB = 10**9
-SOUND = Facts(
+HEALTHY = Facts(
     "a", "3.12.1", "/bin/python", dict.fromkeys(PACKAGES, "2.1"), "0.1.0", "ready", 1, 4 * GB, ("/tmp", 50 * GB)
 )
-MET = NetworkTrial("a", "", 0.0, 50.0, between=LinkCost(5e-5, 8e-10, 1e-10))
+TRIAL = NetworkTrial("a", "", 0.0, 50.0, between=LinkCost(5e-5, 8e-10, 1e-10))
 
 
 @pytest.mark.parametrize(
-    ("check", "changes", "status", "told"),
+    ("check", "changes", "status", "expected"),
     [
-        ("packages", {"packages": SOUND.packages | {"pandas": ("ImportError: no",)}}, "error", "pandas cannot"),
-        ("packages", {"packages": SOUND.packages | {"numpy": "1.9"}}, "warning", "numpy 1.9 (2.1)"),
+        ("packages", {"packages": HEALTHY.packages | {"pandas": ("ImportError: no",)}}, "error", "pandas cannot"),
+        ("packages", {"packages": HEALTHY.packages | {"numpy": "1.9"}}, "warning", "numpy 1.9 (2.1)"),
         ("sparkdl", {"sparkdl": ("ImportError: No module named 'sparkdl'",)}, "error", "No module named 'sparkdl'"),
         ("sparkdl", {"sparkdl": "0.0.9"}, "error", "0.0.9"),
         ("compiled kernels", {"kernels": "no numba"}, "warning", "no numba"),
@@ -34,48 +34,50 @@ MET = NetworkTrial("a", "", 0.0, 50.0, between=LinkCost(5e-5, 8e-10, 1e-10))
         ("scratch space", {"scratch": ("PermissionError: no",)}, "error", "PermissionError: no"),
     ],
 )
-def test_a_defect_of_one_host_is_one_finding(check: str, changes: dict[str, Any], status: str, told: str) -> None:
-    sick = SOUND._replace(host="b", **changes)
-    found = of_hosts([SOUND, sick], SOUND, 1, None)
-    (finding,) = [f for f in found if f.status != "ok"]
+def test_host_problem_fails_exactly_one_check(check: str, changes: dict[str, Any], status: str, expected: str) -> None:
+    faulty = HEALTHY._replace(host="b", **changes)
+    results = check_hosts([HEALTHY, faulty], HEALTHY, 1, None)
+    (finding,) = [f for f in results if f.status != "ok"]
     assert (finding.check, finding.status) == (check, status)
-    assert told in finding.value
+    assert expected in finding.value
     assert " b" in finding.value
     assert finding.remedy
 
 
 def test_tasks_share_the_memory_of_their_host_and_of_their_container() -> None:
-    four = [SOUND] * 4
-    assert of_hosts(four, SOUND, 1, None)[5] == CheckResult("memory", "ok", "1.0 GB for the Python of a task, on a")
-    told = of_hosts(four, SOUND, 1, 384 << 20)[5]
-    assert told.status == "warning"
-    assert "memoryOverhead" in told.remedy
+    four = [HEALTHY] * 4
+    assert check_hosts(four, HEALTHY, 1, None)[5] == CheckResult("memory", "ok", "1.0 GB per Python worker, on a")
+    result = check_hosts(four, HEALTHY, 1, 384 << 20)[5]
+    assert result.status == "warning"
+    assert "memoryOverhead" in result.remedy
 
 
 @pytest.mark.parametrize(
-    ("check", "changes", "status", "told"),
+    ("check", "changes", "status", "expected"),
     [
-        ("driver", {"unreached": "timed out"}, "error", "not reached from b: timed out"),
+        ("driver", {"unreached": "timed out"}, "error", "unreachable from b: timed out"),
         ("clocks", {"apart_s": 7.5}, "warning", "differ by 7.5 s"),
         ("speed", {"gflops": 20.0}, "warning", "20 on b"),
     ],
 )
-def test_a_defect_that_shows_together(check: str, changes: dict[str, Any], status: str, told: str) -> None:
-    found = of_trials([MET, MET._replace(host="c"), MET._replace(host="b", **changes)])
-    (finding,) = [f for f in found if f.status != "ok"]
+def test_network_problem_fails_exactly_one_check(
+    check: str, changes: dict[str, Any], status: str, expected: str
+) -> None:
+    results = check_network([TRIAL, TRIAL._replace(host="c"), TRIAL._replace(host="b", **changes)])
+    (finding,) = [f for f in results if f.status != "ok"]
     assert (finding.check, finding.status) == (check, status)
-    assert told in finding.value
+    assert expected in finding.value
 
 
-def test_connections_tell_latency_and_bandwidth_or_why_there_are_none() -> None:
-    assert of_trials([MET])[1] == CheckResult("connections", "ok", "50 us and 10 Gbit/s between hosts")
-    cut = of_trials([MET._replace(separated="rank 1 cannot reach rank 0")])[1]
+def test_connection_check_reports_link_speed_or_error() -> None:
+    assert check_network([TRIAL])[1] == CheckResult("connections", "ok", "50 us and 10 Gbit/s between hosts")
+    cut = check_network([TRIAL._replace(separated="rank 1 cannot reach rank 0")])[1]
     assert (cut.status, cut.value) == ("error", "rank 1 cannot reach rank 0")
-    assert of_trials([MET._replace(shares_memory=False)])[1].status == "warning"
+    assert check_network([TRIAL._replace(shares_memory=False)])[1].status == "warning"
 
 
-def test_a_diagnosis_is_a_line_a_finding() -> None:
-    found = Diagnosis((CheckResult("Java", "ok", "21"), CheckResult("task slots", "warning", "1", "add some")))
-    assert str(found) == "ok       Java        21\nwarning  task slots  1 -> add some"
-    assert found.fit
+def test_diagnosis_prints_one_line_per_check() -> None:
+    results = Diagnosis((CheckResult("Java", "ok", "21"), CheckResult("task slots", "warning", "1", "add some")))
+    assert str(results) == "ok       Java        21\nwarning  task slots  1 -> add some"
+    assert results.fit
     assert not Diagnosis((CheckResult("Java", "error", "8"),)).fit

@@ -1,4 +1,4 @@
-"""The doctor on a real Spark: sound, with too few slots, and with Pythons that lack things."""
+"""Cluster checks on a real Spark session."""
 
 from __future__ import annotations
 
@@ -16,42 +16,42 @@ from sparkdl.doctor import examine, tasks
 from sparkdl.errors import TrainingError
 
 
-def test_a_sound_cluster_is_fit(spark: SparkSession) -> None:
-    found = {finding.check: finding for finding in examine(spark).findings}
-    sure = ("Java", "Spark", "task slots", "Python", "packages", "sparkdl", "driver", "connections", "clocks")
-    assert {name: found[name].status for name in sure} == dict.fromkeys(sure, "ok")
-    assert found["task slots"].value == "2 free of 2"
-    assert "within a host" in found["connections"].value
-    assert f"({sys.executable}) on 1 host" in found["Python"].value
+def test_healthy_cluster_passes(spark: SparkSession) -> None:
+    results = {finding.check: finding for finding in examine(spark).findings}
+    required = ("Java", "Spark", "task slots", "Python", "packages", "sparkdl", "driver", "connections", "clocks")
+    assert {name: results[name].status for name in required} == dict.fromkeys(required, "ok")
+    assert results["task slots"].value == "2 free of 2"
+    assert "within a host" in results["connections"].value
+    assert f"({sys.executable}) on 1 host" in results["Python"].value
 
 
 def test_too_few_slots_are_an_error_and_exit_code_1(spark: SparkSession, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["doctor", "--workers", "3", "--json"]) == 1
-    told = json.loads(capsys.readouterr().out)
-    assert not told["fit"]
-    (finding,) = [f for f in told["findings"] if f["status"] == "error"]
+    output = json.loads(capsys.readouterr().out)
+    assert not output["fit"]
+    (finding,) = [f for f in output["findings"] if f["status"] == "error"]
     assert (finding["check"], finding["value"]) == ("task slots", "2 free of 2, for 3 workers")
 
 
 @pytest.mark.parametrize(
-    ("options", "check", "told"),
+    ("options", "check", "expected"),
     [(None, "Python", "no-such-python"), ("-S", "packages", "numpy, pyarrow")],  # -S: without installed packages
 )
-def test_a_python_that_lacks_things_is_a_finding(
-    spark: SparkSession, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, options: str | None, check: str, told: str
+def test_broken_executor_python_is_reported(
+    spark: SparkSession, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, options: str | None, check: str, expected: str
 ) -> None:
     python = tmp_path / "no-such-python"
     if options is not None:
         python.write_text(f'#!/bin/sh\nexec "{sys.executable}" {options} "$@"\n')
         python.chmod(0o755)
     monkeypatch.setattr(spark.sparkContext, "pythonExec", str(python))
-    found = examine(spark)
-    assert not found.fit
-    (finding,) = [f for f in found.findings if f.status == "error"]
+    results = examine(spark)
+    assert not results.fit
+    (finding,) = [f for f in results.findings if f.status == "error"]
     assert finding.check == check
-    assert told in finding.value
+    assert expected in finding.value
     assert "\n" not in finding.value
-    assert "connections" not in [f.check for f in found.findings]
+    assert "connections" not in [f.check for f in results.findings]
 
 
 def never_ends(numbers: Iterable[int]) -> Iterator[int]:
@@ -59,9 +59,9 @@ def never_ends(numbers: Iterable[int]) -> Iterator[int]:
     yield from numbers
 
 
-def test_tasks_that_do_not_end_are_cancelled_and_told(spark: SparkSession, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hung_probe_tasks_are_cancelled(spark: SparkSession, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tasks, "JOB_S", 1.0)
-    with pytest.raises(TrainingError, match="2 tasks did not end within 1 s"):
+    with pytest.raises(TrainingError, match="2 probe tasks did not finish within 1 s"):
         tasks.run(spark.sparkContext, never_ends, 2)
     monkeypatch.undo()
     assert tasks.run(spark.sparkContext, list, 2) == [0, 1]  # their slots are free again
