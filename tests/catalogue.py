@@ -21,12 +21,15 @@ from sparkdl.inputs import Input, Inputs
 from sparkdl.nn import zoo
 from sparkdl.optim import DiLoCo
 from sparkdl.strategies import (
+    LBFGS,
     AllReduce,
     Auto,
+    DistBelief,
     Gossip,
     Hogwild,
     ModelAveraging,
     ModelParallel,
+    MultiSite,
     ParameterServer,
     Strategy,
     TreeAggregate,
@@ -763,6 +766,7 @@ STRATEGIES = [
     StrategyCase("parameter_server-bsp", ParameterServer("bsp")),
     StrategyCase("parameter_server-products", ParameterServer("bsp", factors=False)),
     StrategyCase("parameter_server-bsp-1", ParameterServer("bsp", servers=1)),
+    StrategyCase("distbelief-bsp", DistBelief(consistency="bsp")),
     StrategyCase("parameter_server-ssp-0", ParameterServer("ssp", staleness=0)),
     StrategyCase("parameter_server-group", ParameterServer("bsp", group=2)),
     StrategyCase("parameter_server-dedicated", ParameterServer("bsp", servers=1, dedicated=True)),
@@ -773,6 +777,7 @@ RELAXED = [
     StrategyCase("model_averaging-4", ModelAveraging(4)),
     StrategyCase("model_parallel-asynchronous", ModelParallel(2, asynchronous=True)),
     StrategyCase("gossip", Gossip()),
+    StrategyCase("multi_site", MultiSite()),
     StrategyCase("gossip-combine", Gossip(gossip.Ring(), order="combine_then_adapt")),
     StrategyCase("gossip-push_sum", Gossip(gossip.RandomOut(), push_sum=True)),
     StrategyCase("gossip-compressed", Gossip(gossip.Ring(), compressor=compress.TopK(0.2), rate=0.4)),
@@ -783,6 +788,7 @@ RELAXED = [
 FREE = [
     StrategyCase("gossip-asynchronous", Gossip(asynchronous=True)),
     StrategyCase("hogwild", Hogwild()),
+    StrategyCase("distbelief-async", DistBelief(pipeline=1)),
     StrategyCase("parameter_server-ssp", ParameterServer("ssp", staleness=1)),
     StrategyCase("parameter_server-async", ParameterServer("async")),
     StrategyCase("parameter_server-group-async", ParameterServer("async", group=2)),
@@ -790,6 +796,9 @@ FREE = [
     StrategyCase("parameter_server-downpour", ParameterServer("async", update_on="workers", window=3)),
     StrategyCase("parameter_server-top_k", ParameterServer("async", servers=1, compressor=compress.TopK(0.3))),
 ]
+
+# Strategies that take one step per epoch and use no optimizer.
+FULL_BATCH = [StrategyCase("lbfgs", LBFGS()), StrategyCase("lbfgs-driver", LBFGS(through="driver"))]
 
 # Allreduce algorithms by name.
 COLLECTIVES = ["star", "tree", "recursive_doubling", "ring", "segmented_ring", "chain", "rabenseifner", "shared"]

@@ -52,7 +52,7 @@ each_size = pytest.mark.parametrize("size", SIZES, ids=str)
 def compile_short_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the compiled twins serve rows however short; skip where there is no numba."""
     pytest.importorskip("numba")
-    monkeypatch.setattr(importlib.import_module("sparkdl.ops.fast.pool"), "LEAST_ROW", 0)
+    monkeypatch.setattr(importlib.import_module("sparkdl.ops.fast.pool"), "MIN_ROW_ELEMENTS", 0)
 
 
 @pytest.fixture(params=["one-block", "many-blocks", "compiled"])
