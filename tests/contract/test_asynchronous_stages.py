@@ -170,7 +170,7 @@ def test_transient_failure_is_retried(tmp_path: Path, caplog: pytest.LogCaptureF
     net = nn.Sequential((nn.Dense(8), nn.Dropout(0.2), nn.Dense(7), Does(fall), nn.Dense(3)))
     strategy = ModelParallel(3, 1, 1, asynchronous=True)
     model = trained(strategy, 1, net=net, checkpoints=CheckpointPlan(str(tmp_path)))
-    assert "failed: OSError: disk; going on from epoch 1, step" in caplog.text
+    assert "failed: OSError: disk; resuming from epoch 1, step" in caplog.text
     assert model.params.tobytes() == trained(strategy, 1, net=net).params.tobytes()
 
 

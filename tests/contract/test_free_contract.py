@@ -118,7 +118,7 @@ def test_transient_failure_is_retried(case: StrategyCase, caplog: pytest.LogCapt
     layer = Fails(OSError("disk"), after=20)
     model = train(blobs(90), case.strategy, net=nn.Sequential((layer, *mlp().layers)), training={"epochs": 4})
     assert model.history["step"] == [6, 12, 18, 24]
-    assert any("going on from" in r.getMessage() for r in caplog.records)
+    assert any("resuming from" in r.getMessage() for r in caplog.records)
 
 
 @pytest.mark.parametrize("case", CASES)

@@ -319,7 +319,7 @@ def test_retry_after_a_transient_failure_is_bitwise_identical(
     strategy = ModelParallel(2, microbatches=4, cuts=("does_2",))
     given: dict[str, Any] = {"training": {"epochs": 4}}
     model = train(strategy, 2, net, checkpoints=CheckpointPlan(str(tmp_path), every_steps=every_steps), **given)
-    assert "failed: OSError: disk; going on from epoch 1, step" in caplog.text
+    assert "failed: OSError: disk; resuming from epoch 1, step" in caplog.text
     assert model.params.tobytes() == train(strategy, 2, net, **given).params.tobytes()
 
 
@@ -417,7 +417,7 @@ def test_recomputation_needs_less_memory(alone: TrainedModel) -> None:
 
 def test_the_number_of_workers_follows_from_the_slots() -> None:
     """Whole replicas; where nothing limits them, one."""
-    grid = ModelParallel(2, 2, few_slots="run")
+    grid = ModelParallel(2, 2, on_insufficient_slots="run")
     assert grid.plan(0, Slots(None)) == (grid, 4)
     assert grid.plan(0, Slots(11)) == (grid, 8)
     assert grid.plan(12, Slots(11)) == (grid, 8)

@@ -247,7 +247,7 @@ def test_restart_is_bitwise_identical(
     whole = train(strategy, workers, net, checkpoints=plans[0], **given)
     count[0] = 0
     fallen = train(strategy, workers, net, checkpoints=plans[1], **given)
-    assert "failed: OSError: disk; going on from epoch" in caplog.text
+    assert "failed: OSError: disk; resuming from epoch" in caplog.text
     assert fallen.params.tobytes() == whole.params.tobytes()
     train(strategy, workers, net, checkpoints=plans[2], callbacks=[Interrupted(5)], **given)
     assert train(strategy, workers, net, checkpoints=plans[2], **given).params.tobytes() == whole.params.tobytes()

@@ -76,6 +76,12 @@ class AllReduce(PeerStrategy):
         check_algorithm(self.algorithm)
         check_compatibility(self)
 
+    def describe_fallback_changes(self) -> list[str]:
+        """List the enabled options that affect the trained weights and that tree aggregation does not have."""
+        options = {"sync_batch_norm": self.sync_batch_norm, "compressor": self.compressor != Uncompressed()}
+        options["shard_optimizer (and with it the dense updates of large embedding tables)"] = self.shard_optimizer
+        return [name for name, enabled in options.items() if enabled]
+
     def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
         """Check that the algorithm suits the hosts and resolve the worker count. See `Strategy.plan`."""
         check_hosts(self.algorithm, slots)

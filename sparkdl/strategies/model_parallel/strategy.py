@@ -96,7 +96,12 @@ class ModelParallel(PeerStrategy):
     def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
         """Resolve the worker count, defaulting to one replica if unknown. See `Strategy.plan`."""
         replica = self.stages * self.tensor
-        if slots.tasks is not None and slots.tasks < replica and not slots.dynamic and self.few_slots == "run":
+        if (
+            slots.tasks is not None
+            and slots.tasks < replica
+            and not slots.dynamic
+            and self.on_insufficient_slots == "run"
+        ):
             raise ConfigError(
                 f"strategy.pipeline = {self.pipeline} and strategy.tensor = {self.tensor} put a copy of the model on "
                 f"{replica} workers at a time, and this cluster has {slots.tasks} task slots. Lower them, or add "

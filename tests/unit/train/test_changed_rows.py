@@ -317,7 +317,7 @@ def test_workers_report_only_modified_rows(
     plan = CheckpointPlan(str(tmp_path), every_steps=4)
     found = fit(strategy, (*NET, Does(fall)), checkpoints=plan)
     sizes = [*sent]
-    assert "failed: OSError: disk; going on from epoch 1, step 32" in caplog.text
+    assert "failed: OSError: disk; resuming from epoch 1, step 32" in caplog.text
     monkeypatch.setattr(changed_rows, "FEW", -1)
     assert found.params.tobytes() == fit(strategy, (*NET, Does())).params.tobytes()
     assert [i for i, size in enumerate(sizes) if size > 0.9 * max(sizes)] == [0, 8]  # after steps 4 and 36

@@ -207,7 +207,7 @@ def test_sharded_tables_survive_a_worker_failure(rows: pa.Table, caplog: pytest.
     settings: dict[str, Any] = {"strategy": AllReduce(shard_tables=True), "workers": 3, "optimizer": Adam()}
     settings["training"] = Training(epochs=3, batch_size=50, dashboard=False)
     model = sparkdl.fit(rows, net, SPEC, **settings)
-    assert "failed: OSError: disk; going on from epoch 1" in caplog.text
+    assert "failed: OSError: disk; resuming from epoch 1" in caplog.text
     assert model.params.tobytes() == sparkdl.fit(rows, net, SPEC, **settings).params.tobytes()
 
 
