@@ -1,4 +1,4 @@
-"""How Sphinx builds these pages: `make docs`. Three of them are written from the code each time."""
+"""Sphinx configuration for `make docs`. The reference pages are generated from the code on each build."""
 
 from __future__ import annotations
 
@@ -20,9 +20,8 @@ version = release = sparkdl.__version__
 extensions = ["myst_parser", "sphinx_copybutton"]
 myst_heading_anchors = 4
 myst_url_schemes = ["http", "https"]
-suppress_warnings = [
-    "myst.xref_missing"
-]  # links to files of the project; tests/unit/project/test_readme.py follows all
+# Links to repository files are checked by tests/unit/project/test_readme.py instead.
+suppress_warnings = ["myst.xref_missing"]
 html_theme = "furo"
 html_title = "sparkdl"
 html_copy_source = False

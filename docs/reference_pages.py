@@ -1,4 +1,4 @@
-"""Writes three pages of reference from the code: the keys of configurations, the Python interface, the messages."""
+"""Generates the reference pages for configuration keys, the Python API, deprecated names and error messages."""
 
 from __future__ import annotations
 
@@ -6,31 +6,25 @@ import ast
 import importlib
 import inspect
 import re
+import textwrap
 from collections.abc import Iterator, Mapping
 from dataclasses import MISSING, fields, is_dataclass
 from pathlib import Path
 from typing import Any, get_type_hints
 
 from sparkdl import config, errors
-from sparkdl.config.schema import Named, arms, rule, slots, split
+from sparkdl._compat import aliases, list_public_names
+from sparkdl.codec import Named
+from sparkdl.codec.annotations import describe_type, list_keys, split_annotated, split_union
 from sparkdl.nn.zoo import ZOO
 
 PACKAGE = Path(errors.__file__).parent
 PUBLIC = (
     "sparkdl",
-    "sparkdl.nn",
-    "sparkdl.nn.zoo",
-    "sparkdl.optim",
-    "sparkdl.strategies",
-    "sparkdl.ml",
-    "sparkdl.tuning",
-    "sparkdl.lake",
-    "sparkdl.doctor",
-    "sparkdl.planner",
-    "sparkdl.tracking",
-    "sparkdl.comm",
-    "sparkdl.simulate",
+    "sparkdl.errors",
+    *sorted(".".join(path.parent.relative_to(PACKAGE.parent).parts) for path in PACKAGE.glob("[!_]*/**/__init__.py")),
 )
+SECTION = re.compile(r"(?m)^(Args|Attributes|Returns|Yields|Raises|Examples?|Notes?):\n((?:    .*\n|\n(?=    ))+)")
 EXCEPTIONS = {name: getattr(errors, name).exit_code for name in errors.__all__}
 LOGGED = {"warning", "error"}
 
@@ -42,86 +36,107 @@ def write(folder: Path) -> None:
         (folder / f"{name}.md").write_text("\n".join(page()) + "\n", encoding="utf-8")
 
 
-def keys() -> Iterator[str]:
-    """Every section of a configuration, and every object that a key can name."""
+def render_keys() -> Iterator[str]:
+    """Generate the page that lists every configuration section and key."""
     yield "# Configuration keys\n"
     yield "Every key of a configuration, section by section, with its default. `--set section.key=value` overrides any."
     hints = get_type_hints(config.Config, include_extras=True)
     for section in fields(config.Config):
-        kind = next(iter(arms(hints[section.name])))
-        plain = split(kind)[0]
+        kind = next(iter(split_union(hints[section.name])))
+        plain = split_annotated(kind)[0]
         choice = config.SCHEMA.choices.get(plain)
         yield f"\n## [{section.name}]\n"
         if isinstance(choice, Named):
-            yield from _choices(choice)
+            yield from _render_choices(choice)
         elif is_dataclass(plain):
-            yield from _table(plain)
+            yield from _render_dataclass(plain)
         if section.name == "model":
-            yield from (f'\n### name = "{name}"\n\n{_text(builder)}' for name, builder in ZOO.items())
-    yield "\n## What other keys can name\n"
+            yield from (f'\n### name = "{name}"\n\n{_render_docstring(builder)}' for name, builder in ZOO.items())
+    yield "\n## Nested objects\n"
     for kind, choice in config.SCHEMA.choices.items():
         if isinstance(choice, Named) and kind.__name__.lower() not in {f.name for f in fields(config.Config)}:
             yield f"\n### {kind.__name__}\n"
-            yield from _choices(choice)
+            yield from _render_choices(choice)
 
 
-def interface() -> Iterator[str]:
-    """What each public module exports: signatures and docstrings."""
-    yield "# Python interface"
+def render_api() -> Iterator[str]:
+    """Generate the API page, with the signature and docstring of each object that a package exports."""
+    yield "# Python API"
+    documented: dict[object, str] = {}
     for name in PUBLIC:
         module = importlib.import_module(name)
+        if "__all__" not in vars(module):
+            continue
         yield f"\n## {name}\n"
-        yield _text(module)
-        for public in module.__all__:
-            found = getattr(module, public)
-            if not (inspect.isclass(found) or inspect.isfunction(found)):
+        yield _render_docstring(module)
+        for public in list_public_names(module):
+            obj = getattr(module, public)
+            if not (inspect.isclass(obj) or inspect.isfunction(obj)):
                 continue
             yield f"\n### {name}.{public}\n"
-            yield f"```python\n{public}{_signature(found)}\n```\n"
-            yield _text(found)
-            if inspect.isclass(found):
-                yield from _methods(found)
+            if obj in documented:
+                yield f"See `{documented[obj]}`."
+                continue
+            documented[obj] = f"{name}.{public}"
+            yield f"```python\n{public}{_format_signature(obj)}\n```\n"
+            yield _render_docstring(obj)
+            if inspect.isclass(obj):
+                yield from _render_methods(obj)
 
 
-def messages() -> Iterator[str]:
-    """Every message that the package raises or logs, by the package that does so."""
+def render_deprecations() -> Iterator[str]:
+    """Generate the page that maps deprecated names to their replacements."""
+    yield "# Deprecated names\n\nThese names still work. See [Upgrading](../upgrading.md)."
+    arguments = {f"{path}({old})": new for path, row in aliases.RENAMED_ARGUMENTS.items() for old, new in row.items()}
+    for title, rows in (
+        ("Configuration keys", aliases.RENAMED_KEYS),
+        ("Functions, classes and constants", aliases.RENAMED_NAMES),
+        ("Methods and attributes", aliases.RENAMED_MEMBERS),
+        ("Arguments", arguments),
+        ("Modules", aliases.MOVED_MODULES),
+    ):
+        yield f"\n## {title}\n\n| Old | New |\n|---|---|"
+        yield from (f"| `{old}` | `{new}` |".replace(":", ".") for old, new in rows.items())
+
+
+def render_messages() -> Iterator[str]:
+    """Generate the page that lists every error and warning message, by package."""
     yield "# Messages\n"
     yield (
-        "Search this page for the words of a message that are the same in every run; `…` stands for the others. Each "
-        "message says itself what to do; [Troubleshooting](../troubleshooting.md) has more on the frequent ones. Jobs "
-        "end with the exit code of the error."
+        "Search this page for the fixed words of a message; `…` marks the variable parts. "
+        "[Troubleshooting](../troubleshooting.md) explains the common ones. Commands exit with the code shown."
     )
     for folder in sorted(path for path in PACKAGE.iterdir() if path.is_dir() and (path / "__init__.py").exists()):
-        found = sorted({m for path in sorted(folder.rglob("*.py")) for m in _said(path)})
-        if found:
+        templates = sorted({m for path in sorted(folder.rglob("*.py")) for m in _find_messages(path)})
+        if templates:
             yield f"\n## {folder.name}\n"
-            yield from (f"- {_escaped(text)} ({what})" for text, what in found)
+            yield from (f"- {_escape_markdown(text)} ({severity})" for text, severity in templates)
 
 
-def _choices(choice: Named) -> Iterator[str]:
+def _render_choices(choice: Named) -> Iterator[str]:
     for name, cls in choice.classes.items():
         yield f'\n### {choice.tag} = "{name}"\n'
-        yield from _table(cls) if is_dataclass(cls) else [_text(cls)]
+        yield from _render_dataclass(cls) if is_dataclass(cls) else [_render_docstring(cls)]
 
 
-def _table(cls: Any) -> Iterator[str]:
-    """The docstring of a dataclass, with those of the ones whose keys stand in the same table, and its keys."""
-    yield _text(cls)
+def _render_dataclass(cls: Any) -> Iterator[str]:
+    """Render a dataclass's docstring, the docstrings of its inlined dataclasses, and a table of its keys."""
+    yield _render_docstring(cls)
     hints = get_type_hints(cls, include_extras=True)
-    for part in dict.fromkeys(slot.path[0] for slot in slots(cls).values() if len(slot.path) > 1):
-        yield f"\n{_text(split(hints[part])[0])}"
-    rows = [(name, rule(slot.kind), _default(cls, slot.path)) for name, slot in slots(cls).items()]
+    for part in dict.fromkeys(slot.path[0] for slot in list_keys(cls).values() if len(slot.path) > 1):
+        yield f"\n{_render_docstring(split_annotated(hints[part])[0])}"
+    rows = [(name, describe_type(slot.kind), _format_default(cls, slot.path)) for name, slot in list_keys(cls).items()]
     if rows:
-        yield "\n| key | | default |\n|---|---|---|"
-        yield from (f"| `{name}` | {_cell(what)} | {_cell(default)} |" for name, what, default in rows)
+        yield "\n| Key | Type | Default |\n|---|---|---|"
+        yield from (f"| `{name}` | {_escape_cell(what)} | {_escape_cell(default)} |" for name, what, default in rows)
 
 
-def _default(cls: Any, path: tuple[str, ...]) -> str:
-    """The default at the path of a key, or "required"."""
+def _format_default(cls: Any, path: tuple[str, ...]) -> str:
+    """Format the default of the field at `path`, or return "required"."""
     first, *rest = path
     field = next(f for f in fields(cls) if f.name == first)
     if rest:
-        return _default(split(get_type_hints(cls, include_extras=True)[first])[0], tuple(rest))
+        return _format_default(split_annotated(get_type_hints(cls, include_extras=True)[first])[0], tuple(rest))
     if field.default is MISSING and field.default_factory is MISSING:
         return "required"
     value = field.default if field.default is not MISSING else field.default_factory()  # type: ignore[misc]
@@ -130,69 +145,94 @@ def _default(cls: Any, path: tuple[str, ...]) -> str:
     return f"`{config.SCHEMA.dump(value)}`" if isinstance(value, bool | int | float | str | tuple) else f"`{value}`"
 
 
-def _methods(cls: type) -> Iterator[str]:
+def _render_methods(cls: type) -> Iterator[str]:
     for name, member in vars(cls).items():
-        found = member.fget if isinstance(member, property) else getattr(member, "__func__", member)
-        if name.startswith("_") or not inspect.isfunction(found) or not found.__doc__:
+        obj = member.fget if isinstance(member, property) else getattr(member, "__func__", member)
+        if (
+            name.startswith("_")
+            or not inspect.isfunction(obj)
+            or (obj.__doc__ or "Deprecated").startswith("Deprecated")
+        ):
             continue
-        yield f"\n`.{name}{'' if isinstance(member, property) else _signature(found)}`\n"
-        yield _text(found)
+        yield f"\n`.{name}{'' if isinstance(member, property) else _format_signature(obj)}`\n"
+        yield _render_docstring(obj)
 
 
-def _signature(found: Any) -> str:
-    """The parameters, one a line where they are many."""
+def _format_signature(obj: Any) -> str:
+    """Format a parameter list without deprecated aliases, with one parameter per line if it is long."""
+    has_init = inspect.isclass(obj) and inspect.isfunction(obj.__init__)
     try:
-        signature = inspect.signature(found)
+        signature = inspect.signature(inspect.unwrap(obj.__init__ if has_init else obj))
     except (TypeError, ValueError):
         return "(...)"
-    parts = [_plain(str(p)) for name, p in signature.parameters.items() if name != "self"]
+    parts = [_clean_parameter(str(p)) for name, p in signature.parameters.items() if name not in ("self", "cls")]
     if len(", ".join(parts)) <= 100:
         return f"({', '.join(parts)})"
     return "(\n" + "".join(f"    {part},\n" for part in parts) + ")"
 
 
-def _plain(parameter: str) -> str:
-    """A parameter without the quotes around its annotation, and without addresses."""
+def _clean_parameter(parameter: str) -> str:
+    """Remove the quotes around a parameter's annotation, and memory addresses from its default."""
     return re.sub(r"<[^>]*>", "...", re.sub(r"""(: )(['"])(.*?)\2""", r"\1\3", parameter, count=1))
 
 
-def _text(found: Any) -> str:
-    """A docstring as Markdown: what it says of parameters is a list, its stars are no emphasis."""
-    text = re.sub(r"(?m)^(\S.*)$", lambda line: _escaped(line[1]), inspect.getdoc(found) or "")
-    return re.sub(r"(?m)^((?:[a-z]\w*(?:\\_\w+)*(?:, )?)+): ", r"- **\1**: ", text)
+def _render_docstring(obj: Any) -> str:
+    """Convert a Google-style docstring to Markdown."""
+    introduction, *sections = SECTION.split((inspect.getdoc(obj) or "") + "\n")
+    blocks = [_escape_prose(introduction)]
+    for title, body, following in zip(sections[::3], sections[1::3], sections[2::3], strict=True):
+        body = textwrap.dedent(body)
+        if title.startswith("Example"):
+            body = f"```pycon\n{body}```"
+        else:
+            body = _escape_markdown(re.sub(r"\n +", " ", body))
+            if title in ("Args", "Attributes", "Raises"):
+                body = re.sub(r"(?m)^([^:\n]+): ", r"- **\1**: ", body)
+        blocks += [f"**{title}**", body, _escape_prose(following)]
+    return "\n\n".join(block.strip("\n") for block in blocks if block.strip())
 
 
-def _escaped(text: str) -> str:
-    """Text outside of backticks without what Markdown would take for markup."""
+def _escape_prose(text: str) -> str:
+    """Escape unindented lines. Indented lines, such as formulas, become code blocks."""
+    return re.sub(r"(?m)^\S.*$", lambda line: _escape_markdown(line[0]), text)
+
+
+def _escape_markdown(text: str) -> str:
+    """Escape Markdown syntax outside backticks."""
     parts = re.split(r"(`[^`]*`)", text)
     return "".join(p if p.startswith("`") else re.sub(r"([*_<>\[\]$|{}#])", r"\\\1", p) for p in parts)
 
 
-def _cell(text: str) -> str:
+def _escape_cell(text: str) -> str:
     return text.replace("|", "\\|")
 
 
-def _said(path: Path) -> Iterator[tuple[str, str]]:
-    """(message, its exception or level) for each message that stands in a module."""
+def _find_messages(path: Path) -> Iterator[tuple[str, str]]:
+    """Yield (message template, exception or log level) for each message in a source file."""
     for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
         if not isinstance(node, ast.Call) or not node.args:
             continue
         name = node.func.attr if isinstance(node.func, ast.Attribute) else getattr(node.func, "id", "")
         logged = name in LOGGED and getattr(getattr(node.func, "value", None), "id", "") == "log"
-        text = _pattern(node.args[0]) if logged or name in EXCEPTIONS or name == "ValueError" else ""
+        text = _extract_template(node.args[0]) if logged or name in EXCEPTIONS or name == "ValueError" else ""
         if len(text.replace("…", "").strip()) > 15:
             yield text, "logged" if logged else f"{name}, exit code {EXCEPTIONS.get(name, 1)}"
 
 
-def _pattern(node: ast.expr) -> str:
-    """The text of a string, with … for what is filled in."""
+def _extract_template(node: ast.expr) -> str:
+    """Return the text of a string expression, with … in place of interpolated values."""
     if isinstance(node, ast.Constant) and isinstance(node.value, str):
         return re.sub(r"%[-+0-9.,]*[sdgrf]", "…", node.value)
     if isinstance(node, ast.JoinedStr):
-        return "".join(_pattern(part) if isinstance(part, ast.Constant) else "…" for part in node.values)
+        return "".join(_extract_template(part) if isinstance(part, ast.Constant) else "…" for part in node.values)
     if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Add):
-        return _pattern(node.left) + _pattern(node.right)
+        return _extract_template(node.left) + _extract_template(node.right)
     return "…"
 
 
-PAGES = {"configuration": keys, "python": interface, "messages": messages}
+PAGES = {
+    "configuration": render_keys,
+    "python": render_api,
+    "deprecated": render_deprecations,
+    "messages": render_messages,
+}

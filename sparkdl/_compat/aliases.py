@@ -29,7 +29,7 @@ MOVED_MODULES = {
     "sparkdl.backends.meeting": "sparkdl.backends.rendezvous",
     "sparkdl.backends.spark": "sparkdl.backends.spark.classic.backend",
     "sparkdl.backends.spark_base": "sparkdl.backends.spark.base",
-    "sparkdl.backends.spark_blocked": "sparkdl.backends.spark.watchdog",
+    "sparkdl.backends.spark_blocked": "sparkdl.backends.spark.classic.blocked_jobs",
     "sparkdl.backends.spark_bytes": "sparkdl.backends.spark.serialization",
     "sparkdl.backends.spark_connect": "sparkdl.backends.spark.connect.backend",
     "sparkdl.backends.spark_connect_jobs": "sparkdl.backends.spark.connect.jobs",
@@ -37,8 +37,8 @@ MOVED_MODULES = {
     "sparkdl.backends.spark_errors": "sparkdl.backends.spark.errors",
     "sparkdl.backends.spark_files": "sparkdl.backends.spark.hadoop_fs",
     "sparkdl.backends.spark_jobs": "sparkdl.backends.spark.classic.jobs",
-    "sparkdl.backends.spark_member": "sparkdl.backends.spark.barrier_task",
-    "sparkdl.backends.spark_peers": "sparkdl.backends.spark.classic.barrier",
+    "sparkdl.backends.spark_member": "sparkdl.backends.spark.peers",
+    "sparkdl.backends.spark_peers": "sparkdl.backends.spark.classic.peers",
     "sparkdl.backends.spark_shared": "sparkdl.backends.spark.broadcast",
     "sparkdl.backends.spark_watch": "sparkdl.backends.spark.watchdog",
     "sparkdl.comm.shared": "sparkdl.comm.arena_allreduce",
@@ -240,6 +240,9 @@ MOVED_MODULES = {
 RENAMED_NAMES: dict[str, str] = {
     "sparkdl.api.training.fit:with_directions": "with_argument_hints",
     "sparkdl.api.training.presets:earlier_scale": "find_legacy_target_scale",
+    "sparkdl.backends.spark.connect.backend:bytes_of": "parse_size",
+    "sparkdl.backends.spark.connect.values:received": "decode_values",
+    "sparkdl.backends.spark.connect.values:sent": "encode_value",
     "sparkdl.backends:Group": "GroupId",
     "sparkdl.backends:Place": "Endpoint",
     "sparkdl.backends:Seat": "Member",
@@ -270,6 +273,10 @@ RENAMED_NAMES: dict[str, str] = {
     "sparkdl.compiled.kernels:single_kernel": "float32_kernel",
     "sparkdl.compiled.kernels:takes": "supports_dtypes",
     "sparkdl.compiled.tiles:square": "make_block_copy",
+    "sparkdl.compiled:memory": "flat_view",
+    "sparkdl.compiled:single_kernel": "float32_kernel",
+    "sparkdl.compiled:takes": "supports_dtypes",
+    "sparkdl.compiled:twin": "dispatch_to",
     "sparkdl.config:digest": "sparkdl._compat.shims:digest",
     "sparkdl.control:Coordinator": "sparkdl.distributed.driver.coordinator:Coordinator",
     "sparkdl.control:GONE": "sparkdl.distributed.driver.coordinator:GONE",
@@ -280,6 +287,7 @@ RENAMED_NAMES: dict[str, str] = {
     "sparkdl.ml:TrainedModel": "sparkdl:TrainedModel",
     "sparkdl.ml:fit": "sparkdl:fit",
     "sparkdl.ml:load": "sparkdl:load",
+    "sparkdl.nn._aliases:unknown_name": "build_attribute_error",
     "sparkdl.nn:fold_batch_norm": "sparkdl.nn.transforms.fold:for_inference",
     "sparkdl.ops.fast.gather:blocks": "block_offsets",
     "sparkdl.ops.fast.images:place": "copy_padded",
@@ -328,12 +336,17 @@ RENAMED_NAMES: dict[str, str] = {
     "sparkdl.train.profiling.usage:place_of_process": "describe_process",
     "sparkdl.train.step.mixup:mixture": "draw_mixture",
     "sparkdl.train:TAIL": "sparkdl.train.step.vector:NUM_SCALARS",
+    "sparkdl.versions:NOT_YET": "FIRST_UNSUPPORTED_SPARK",
 }
 
 # "defining.module:Class.old" -> "new", for methods, properties and fields.
 RENAMED_MEMBERS: dict[str, str] = {
     "sparkdl.api.training.resume:Start.judge": "check_differences",
+    "sparkdl.codec.location:Where.kept": "drop_stale_keys",
+    "sparkdl.codec.location:Where.placed": "wrap_error",
+    "sparkdl.codec.schema:Named.meant": "infer_name",
     "sparkdl.config:DataConfig.columns": "spec",
+    "sparkdl.strategies.peer:PeerStrategy.few_slots": "on_insufficient_slots",
     "sparkdl.strategies:PeerStrategy.salvage": "recover",
 }
 
@@ -344,12 +357,19 @@ RENAMED_ARGUMENTS: dict[str, dict[str, str]] = {
     "sparkdl.backends.threads:LocalBackend.spread": {"parts": "placement"},
     "sparkdl.compiled.cache:lock": {"wait_s": "timeout_s"},
     "sparkdl.config:DataConfig": {"columns": "spec"},
+    "sparkdl.strategies.peer:PeerStrategy": {"few_slots": "on_insufficient_slots"},
+    "sparkdl.strategies:AllReduce": {"few_slots": "on_insufficient_slots"},
     "sparkdl.strategies:AllReduce.steps": {"peer": "context"},
+    "sparkdl.strategies:Gossip": {"few_slots": "on_insufficient_slots"},
     "sparkdl.strategies:Gossip.recover": {"words": "survivors"},
     "sparkdl.strategies:Gossip.steps": {"peer": "context"},
+    "sparkdl.strategies:Hogwild": {"few_slots": "on_insufficient_slots"},
     "sparkdl.strategies:Hogwild.recover": {"words": "survivors"},
     "sparkdl.strategies:Hogwild.steps": {"peer": "context"},
+    "sparkdl.strategies:ModelAveraging": {"few_slots": "on_insufficient_slots"},
     "sparkdl.strategies:ModelAveraging.steps": {"peer": "context"},
+    "sparkdl.strategies:ModelParallel": {"few_slots": "on_insufficient_slots"},
+    "sparkdl.strategies:ParameterServer": {"few_slots": "on_insufficient_slots"},
     "sparkdl.strategies:ParameterServer.recover": {"words": "survivors"},
     "sparkdl.strategies:ParameterServer.steps": {"peer": "context"},
     "sparkdl.strategies:PeerStrategy.recover": {"words": "survivors"},
@@ -357,7 +377,9 @@ RENAMED_ARGUMENTS: dict[str, dict[str, str]] = {
 }
 
 # Old dotted configuration key -> its new name within the same section.
-RENAMED_KEYS: dict[str, str] = {}
+RENAMED_KEYS: dict[str, str] = {
+    "strategy.few_slots": "on_insufficient_slots",
+}
 
 # "module:name" -> the decorator in `shims` that restores its old interface.
 SHIMS: dict[str, str] = {
@@ -366,7 +388,9 @@ SHIMS: dict[str, str] = {
     "sparkdl.data.labels:LabelMap": "restore_label_check",
     "sparkdl.data.shards.local:spool_local": "restore_spare_shards",
     "sparkdl.nn.layer:Ctx": "restore_exchange_hooks",
-    "sparkdl.strategies.base:Strategy": "restore_spare",
+    "sparkdl.strategies:PeerStrategy": "restore_spare",
+    "sparkdl.strategies:Strategy": "restore_spare",
+    "sparkdl.strategies:TreeAggregate": "restore_spare",
     "sparkdl.train.checkpoint.writer:Checkpoints": "restore_config_digest",
     "sparkdl.train.step.gradient:ShardWorker": "restore_handle_argument",
     "sparkdl.train.update:apply_update": "restore_array_argument",

@@ -73,10 +73,27 @@ def alias_arguments(owner: Any, name: str, renames: Mapping[str, str]) -> None:
     """Make the function, method or class `owner.name` accept old keyword arguments, in place."""
     target = inspect.getattr_static(owner, name)
     if inspect.isclass(target):
+        if inspect.isabstract(target) and dataclasses.is_dataclass(target):
+            _alias_inherited_fields(target, renames)
         owner, name, target = target, "__init__", target.__init__
     function = getattr(target, "__func__", target)
     wrapper = adapt_calls(function, None, renames)
     setattr(owner, name, wrapper if function is target else type(target)(wrapper))
+
+
+def _alias_inherited_fields(base: Any, renames: Mapping[str, str]) -> None:
+    """Make subclasses of an abstract dataclass accept its old field names.
+
+    `dataclass` generates their `__init__` after `__init_subclass__` has run, so it is wrapped on first use.
+    """
+
+    def create(cls: Any, /, *args: Any, **kwargs: Any) -> Any:
+        unhandled = renames.keys() & kwargs.keys() - getattr(cls.__init__, "renamed_arguments", {}).keys()
+        if unhandled and not unhandled & inspect.signature(cls.__init__).parameters.keys():
+            cls.__init__ = adapt_calls(cls.__init__, None, renames)
+        return object.__new__(cls)
+
+    base.__new__ = staticmethod(create)
 
 
 def alias_member(cls: type, old: str, new: str) -> None:
@@ -103,7 +120,8 @@ def alias_member(cls: type, old: str, new: str) -> None:
     if isinstance(target, staticmethod):
         setattr(cls, old, staticmethod(functools.update_wrapper(lambda *a, **k: call(cls, *a, **k), target.__func__)))
     elif isinstance(target, classmethod) or inspect.isfunction(target):
-        vars(call)["__wrapped__"] = getattr(target, "__func__", target)  # gives the alias the same signature
+        functools.update_wrapper(call, getattr(target, "__func__", target), assigned=())  # copies the signature
+        vars(call).pop("__isabstractmethod__", None)
         setattr(cls, old, classmethod(call) if isinstance(target, classmethod) else call)
     else:
         setattr(cls, old, property(get, assign))

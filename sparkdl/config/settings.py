@@ -11,10 +11,9 @@ from typing import Any
 import numpy as np
 
 from sparkdl._compat import resolve_key
+from sparkdl.codec import Named, format_value, list_keys
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.config.choices import SCHEMA
-from sparkdl.config.places import show
-from sparkdl.config.schema import Named, slots
 from sparkdl.config.sections import TrainingConfig
 from sparkdl.nn.layer import kind_of
 from sparkdl.optim import SCHEDULES
@@ -28,6 +27,7 @@ Settings = dict[str, Any]
 NO_MATTER = {
     "data.dtype",  # follows from training.dtype
     "data.target",  # follows from the loss
+    "data.task",
     "data.unlabelled",
     "training.dashboard",
     "training.epochs",  # checked separately, because it may increase
@@ -117,12 +117,12 @@ def _get_object_key(key: str) -> str:
 
 
 def _format_value(value: Any) -> str:
-    return "absent" if value is None else show(value)
+    return "absent" if value is None else format_value(value)
 
 
 def _flatten(key: str, value: Any) -> Iterator[tuple[str, Any]]:
     if isinstance(value, Training):  # nested objects such as Clip have their keys directly under [training]
-        for name, slot in slots(TrainingConfig).items():
+        for name, slot in list_keys(TrainingConfig).items():
             if slot.path[0] == "settings":
                 field_value = value
                 for attribute in slot.path[1:]:

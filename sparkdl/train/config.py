@@ -9,7 +9,7 @@ from typing import Literal
 
 from sparkdl.data import Augmentation, DataInfo, Plan
 from sparkdl.errors import ConfigError, InvalidValueError
-from sparkdl.fields import COUNT, POSITIVE, DefaultInt, Interval, check_fields, listening_at
+from sparkdl.fields import COUNT, POSITIVE, DefaultInt, Interval, check_fields
 from sparkdl.inputs import Inputs
 from sparkdl.limits import MAX_VIRTUAL_WORKERS, check_limit
 from sparkdl.nn import Model
@@ -19,7 +19,21 @@ from sparkdl.train.metrics import MetricSet
 from sparkdl.train.sparse.embedding_tables import LargeTables
 from sparkdl.train.step.distillation import Teacher
 
-__all__ = ["Task", "Training"]
+__all__ = ["Task", "Training", "parse_listen_address"]
+
+LOOPBACK, MAX_PORT = "127.0.0.1", 65535
+
+
+def parse_listen_address(setting: bool | int | str) -> tuple[str, int] | None:
+    """Parse the `dashboard` option into (host, port), or None if it is disabled. Port 0 means any free port."""
+    if isinstance(setting, bool):
+        return (LOOPBACK, 0) if setting else None
+    host, _, port = str(setting).rpartition(":")
+    if not port.isdecimal() or int(port) > MAX_PORT or (isinstance(setting, str) and not host):
+        raise InvalidValueError(
+            f'dashboard must be true, false, a port up to {MAX_PORT}, or "HOST:PORT"; got {setting!r}.'
+        )
+    return host.strip("[]") or LOOPBACK, int(port)
 
 
 @dataclass(frozen=True)
@@ -74,10 +88,7 @@ class Training:
     def __post_init__(self) -> None:
         check_fields(self)
         check_limit("training.virtual_workers", self.virtual_workers or 0, MAX_VIRTUAL_WORKERS)
-        try:
-            listening_at(self.dashboard)
-        except ValueError as e:
-            raise InvalidValueError(f"dashboard must be {e}.") from None
+        parse_listen_address(self.dashboard)
 
 
 @dataclass(frozen=True)

@@ -165,9 +165,9 @@ def named(section: str, value: Any, source: str = "fit") -> Any:
     if not isinstance(value, str | Mapping):
         return value
     if section in UNNAMED and isinstance(value, Mapping) and "name" not in value:
-        changed(section, UNNAMED[section], value, source)  # validates the keys before the data is read
+        changed(section, UNNAMED[section], value, source, python=True)  # validates before the data is read
         return value
-    return SCHEMA.convert(SECTIONS[section], value, Where(source, section))
+    return SCHEMA.convert(SECTIONS[section], value, Where(source, section, python=True))
 
 
 def resolve_training(value: Training | Mapping[str, Any] | None) -> Training:

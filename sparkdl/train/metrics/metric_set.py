@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
 import numpy as np
 
-from sparkdl._text import suggest
 from sparkdl._typing import Array, Shape
+from sparkdl.codec import Named, Schema
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn import Loss, Standardized
 from sparkdl.train.metrics.base import Metric
@@ -33,7 +33,7 @@ __all__ = ["METRICS", "MetricSet", "decode_metric", "default_metrics", "encode_m
 
 MAX_UNCENTERED_MEAN = 1e3  # in standard deviations; R2's sums of squares keep 10 digits up to here
 
-METRICS: dict[str, Callable[..., Metric]] = {
+METRICS: dict[str, type[Metric]] = {
     "accuracy": Accuracy,
     "auc": AUC,
     "confusion_matrix": ConfusionMatrix,
@@ -46,6 +46,8 @@ METRICS: dict[str, Callable[..., Metric]] = {
     "recall": Recall,
     "top_k": TopKAccuracy,
 }
+_FAMILY = Named(METRICS, tag="kind")
+_SCHEMA = Schema({Metric: _FAMILY}, tagged=_FAMILY)
 
 
 def encode_metric(metric: Metric) -> dict[str, Any]:
@@ -54,10 +56,7 @@ def encode_metric(metric: Metric) -> dict[str, Any]:
     Raises:
         ValueError: If the metric's class is not in `METRICS`.
     """
-    for kind, build in METRICS.items():
-        if build is type(metric):
-            return {"kind": kind, **vars(metric)}
-    raise InvalidValueError(f"{metric} cannot be serialized: its class is not in METRICS ({', '.join(METRICS)}).")
+    return dict(_SCHEMA.dump(metric, Metric))
 
 
 def decode_metric(data: str | Mapping[str, Any]) -> Metric:
@@ -66,14 +65,8 @@ def decode_metric(data: str | Mapping[str, Any]) -> Metric:
     Raises:
         ValueError: If the name is unknown or an argument is invalid.
     """
-    arguments = {"kind": data} if isinstance(data, str) else dict(data)
-    kind = arguments.pop("kind", None)
-    if kind not in METRICS:
-        raise InvalidValueError(f"There is no metric {kind!r}. {suggest(str(kind), METRICS, noun='metrics')}")
-    try:
-        return METRICS[kind](**arguments)
-    except TypeError as e:
-        raise InvalidValueError(f"metric {kind!r}: {e}") from e
+    metric: Metric = _SCHEMA.from_python(Metric, data, "metric")
+    return metric
 
 
 def default_metrics(loss: Loss) -> tuple[Metric, ...]:

@@ -37,7 +37,7 @@ def test_index_by_metric_name_or_epoch() -> None:
 def test_unknown_metric_error_lists_available_names() -> None:
     with pytest.raises(KeyError, match=r"no metric 'val_acc'. Available: epoch, step, loss"):
         two_epochs()["val_acc"]
-    with pytest.raises(KeyError, match="nothing yet"):
+    with pytest.raises(KeyError, match="Available: none"):
         History()["loss"]
 
 

@@ -235,7 +235,7 @@ def test_invalid_monitor_is_rejected(callback: Callback) -> None:
         callback.begin(make_run(("loss", "accuracy")))
     run = make_run()
     callback.begin(run)
-    with pytest.raises(ConfigError, match=r"none of epoch, loss\."):
+    with pytest.raises(ConfigError, match=r"Available: epoch, loss\."):
         epoch(run, callback, loss=1.0)
     with pytest.raises(ConfigError, match="must name a single number"):
         epoch(run, callback, val_acc=[[1.0]])  # type: ignore[arg-type]

@@ -215,7 +215,7 @@ def test_different_kernels_log_a_warning(tmp_path: Path, caplog: pytest.LogCaptu
     assert "bitwise identical" not in caplog.text
     with compiling(False):
         checkpoints(tmp_path).restore(make_run())
-    assert re.search(r"written with kernels compiled \w+; with kernels NumPy the run goes on to", caplog.text)
+    assert re.search(r"written with kernels compiled \w+; with kernels NumPy the results may", caplog.text)
 
 
 def test_checkpoint_without_kernel_version_is_restored(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

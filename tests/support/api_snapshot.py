@@ -1,0 +1,160 @@
+"""Snapshots of the public API: exported names, members, signatures, configuration keys and command-line flags.
+
+To record a release, run this from the root of its checkout, with CURRENT as the path of this checkout:
+
+    PYTHONPATH=CURRENT python -m tests.support.api_snapshot > CURRENT/tests/golden/releases/COMMIT/api.json
+
+The API is inspected at run time because aliases and lazy exports are invisible to static tools.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import dataclasses
+import importlib
+import inspect
+import io
+import json
+import re
+import runpy
+import sys
+import typing
+from pathlib import Path
+from unittest import mock
+
+import sparkdl
+
+ROOT = Path(sparkdl.__file__).parents[1]
+PREFIXES = {"VAR_POSITIONAL": "*", "VAR_KEYWORD": "**", "KEYWORD_ONLY": ":"}
+
+
+def describe_signature(obj):
+    """Return parameters as "name" or "name=default", with ":" before keyword-only ones; None if not ours."""
+    if not (inspect.isclass(obj) or inspect.isroutine(obj)) or not str(getattr(obj, "__module__", "")).startswith(
+        "sparkdl"
+    ):
+        return None
+    try:
+        parameters = inspect.signature(inspect.unwrap(get_function(obj))).parameters.values()
+    except (TypeError, ValueError):
+        return None
+    return [
+        PREFIXES.get(p.kind.name, "") + p.name + ("" if p.default is p.empty else f"={describe_default(p.default)}")
+        for p in parameters
+        if p.name not in ("self", "cls")
+    ]
+
+
+def describe_default(value):
+    return repr(value) if isinstance(value, bool | int | float | str | None) or value == () else "..."
+
+
+def get_function(obj):
+    return obj.__init__ if inspect.isclass(obj) and inspect.isfunction(obj.__init__) else obj
+
+
+def list_members(cls):
+    names = {name for base in cls.__mro__ if base.__module__.startswith("sparkdl") for name in vars(base)}
+    return sorted(name for name in {*names, *getattr(cls, "__dataclass_fields__", ())} if name[0] != "_")
+
+
+def describe_exports():
+    """Map "package:name" and "package:Class.member" to signatures. Inherited members are listed once."""
+    exports, seen = {}, set()
+    for path in sorted((ROOT / "sparkdl").rglob("__init__.py"), key=lambda path: path.parent.parts):
+        package = importlib.import_module(".".join(path.parent.relative_to(ROOT).parts))
+        for name in getattr(package, "__all__", ()):
+            obj = getattr(package, name)
+            exports[f"{package.__name__}:{name}"] = describe_signature(obj)
+            for member in list_members(obj) if inspect.isclass(obj) else ():
+                key = next((base for base in obj.__mro__ if member in vars(base)), obj), member
+                if key not in seen:
+                    seen.add(key)
+                    exports[f"{package.__name__}:{name}.{member}"] = describe_signature(getattr(obj, member, None))
+    return exports
+
+
+def list_module_names():
+    """Map each module to the names in its `__all__`."""
+    modules = {}
+    for path in sorted((ROOT / "sparkdl").rglob("[!_]*.py")):
+        assignments = [node for node in ast.parse(path.read_text()).body if isinstance(node, ast.Assign)]
+        names = [ast.literal_eval(node.value) for node in assignments if ast.unparse(node.targets[0]) == "__all__"]
+        modules[".".join(path.relative_to(ROOT).with_suffix("").parts)] = names[0] if names else []
+    return modules
+
+
+def list_config_keys(kind=None, prefix="", parents=()):
+    """Yield each dotted configuration key. Keys of a named choice look like "optimizer[adam].lr"."""
+    from sparkdl.config import SCHEMA, Config
+    from sparkdl.config.schema import slots  # the path that all releases have
+
+    kind = kind or Config
+    for argument in typing.get_args(kind):
+        if argument:
+            yield from list_config_keys(argument, prefix, parents)
+    if typing.get_origin(kind) or not inspect.isclass(kind) or kind in parents:
+        return
+    for name, cls in getattr(SCHEMA.choices.get(kind), "classes", {}).items():
+        yield f"{prefix}[{name}]"
+        yield from list_config_keys(cls, f"{prefix}[{name}]", (*parents, kind))
+    if dataclasses.is_dataclass(kind):
+        for name, slot in slots(kind).items():
+            yield (key := f"{prefix}.{name}".lstrip("."))
+            yield from list_config_keys(slot.kind, key, (*parents, kind))
+
+
+def read_help(command):
+    script, *arguments = command.split()
+    output = io.StringIO()
+    argv = mock.patch.object(sys, "argv", [script, *arguments, "--help"])
+    with argv, contextlib.redirect_stdout(output), contextlib.suppress(SystemExit):
+        runpy.run_path(str(ROOT / script), run_name="__main__")
+    return output.getvalue()
+
+
+def list_flags(command):
+    return sorted(set(re.findall(r"(?m)(?:^  |, )(--[a-z][\w-]*)", read_help(command))))
+
+
+def list_commands(command):
+    yield command
+    for name in re.findall(r"(?m)^    ([a-z]+)(?:  |$)", read_help(command)):
+        yield from list_commands(f"{command} {name}")
+
+
+def find_call_breaks(old, obj):
+    """Yield the reasons why a call that matched the signature `old` fails or means something else for `obj`."""
+    new = describe_signature(obj)
+    if old is None or new is None:
+        return
+    renames = getattr(get_function(obj), "renamed_arguments", {})
+    remaining = {text.partition("=")[0].lstrip(":"): (position, text) for position, text in enumerate(new)}
+    for position, text in enumerate(old):
+        name, _, default = text.lstrip(":").partition("=")
+        match = remaining.pop(renames.get(name) or name, None)
+        if match is None:
+            if name not in renames and not any(other.startswith("*" if name[0] == "*" else "**") for other in new):
+                yield f"{name} was removed"
+            continue
+        if text[0] not in ":*" and (match[0] != position or match[1][0] == ":"):
+            yield "positional order changed"
+        if default and match[1].partition("=")[2] != default:
+            yield f"default of {name} changed"
+    yield from (f"{name} is now required" for name, (_, text) in remaining.items() if not {"=", "*"} & set(text))
+
+
+if __name__ == "__main__":
+    jobs = [f"jobs/{path.name}" for path in sorted(ROOT.glob("jobs/*.py"))]
+    snapshot = {
+        "exports": describe_exports(),
+        "modules": list_module_names(),
+        "keys": dict.fromkeys(list_config_keys()),
+        "flags": {command: list_flags(command) for command in [*jobs, *list_commands("sparkdl/__main__.py")]},
+    }
+    sections = (
+        f'"{name}": {{\n' + ",\n".join(f"{json.dumps(key)}: {json.dumps(value)}" for key, value in rows.items()) + "\n}"
+        for name, rows in snapshot.items()
+    )
+    print("{" + ",\n".join(sections) + "}")

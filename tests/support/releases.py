@@ -1,0 +1,204 @@
+"""Scenarios that every release runs in the same way, to write golden files and to check them later.
+
+To record a release, run this from the root of its checkout, with CURRENT as the path of this checkout:
+
+    PYTHONPATH=CURRENT python -m tests.support.releases CURRENT/tests/golden/releases/COMMIT
+
+Golden files are never regenerated with later code.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+import shutil
+import sys
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+import sparkdl
+from sparkdl import nn, optim
+from sparkdl.strategies import TreeAggregate
+from sparkdl.train import Callback
+
+GOLDEN = Path(__file__).resolve().parents[1] / "golden" / "releases"
+RELEASES = sorted(path.name for path in GOLDEN.glob("*"))
+EPOCHS, STOP_STEP = 4, 7  # an epoch has 3 steps, so training stops in the middle of the third
+DAYS = [f"2024-01-0{day}" for day in range(1, 5)]
+
+
+@dataclass(frozen=True)
+class Affine(nn.Layer):
+    """y = tanh(scale x). A later release added a different built-in layer with the same name and field."""
+
+    scale: float = 2.0
+
+    def out_shape(self, in_shape):
+        return in_shape
+
+    def forward(self, p, x, ctx):
+        y = np.tanh(self.scale * x)
+        return y, y
+
+    def backward(self, p, cache, dy, g, ctx):
+        return dy * self.scale * (1 - cache**2)
+
+
+@dataclass(frozen=True)
+class HalfSquare(nn.Loss):
+    target = "values"
+
+    def __call__(self, z, y, w):
+        error = z - y.reshape(z.shape)
+        return float((error**2).sum() / 2), float(len(z)), error
+
+    def link(self, z):
+        return z
+
+    def check(self, out_shape, classes=None, target_shape=None):
+        pass
+
+
+class StopMidEpoch(Callback):
+    def step_end(self, run, logs):
+        if run.step == STOP_STEP:
+            run.stop("interrupted for the golden checkpoint")
+
+
+def make_rows(start=0):
+    index = np.arange(start, start + 48)
+    a, b = np.sin(index * 1.7).round(6), np.cos(index * 2.3).round(6)
+    color = np.array(["red", "green", "blue"])[index % 3]
+    return pa.table({"a": a, "b": b, "color": color, "label": np.where(a > b, "yes", "no"), "value": 50 + 10 * a})
+
+
+def train(case, folder, epochs=EPOCHS, **options):
+    plan = getattr(sparkdl, "CheckpointPlan", None) or importlib.import_module("sparkdl.ml").CheckpointPlan
+    net, label, loss = {
+        "classification": (nn.Sequential((nn.Dense(4), nn.Tanh(), nn.Dense(2))), "label", None),
+        "regression": (nn.Dense(1), "value", nn.MSE()),
+        "custom": (nn.Sequential((nn.Dense(3), Affine(), nn.Dense(1))), "value", HalfSquare()),
+        "tabular": ({"name": "tabular", "hidden": 4, "members": 2, "dim": 2, "dropout": 0.0}, "label", None),
+    }[case]
+    spec = sparkdl.DataSpec(("a", "b", "color") if case == "tabular" else ("a", "b"), label)
+    return sparkdl.fit(
+        make_rows(),
+        net,
+        spec,
+        loss=loss,
+        optimizer=optim.SGD(0.1, 0.5),
+        training=sparkdl.Training(epochs=epochs, batch_size=16, dtype="float64"),
+        strategy=TreeAggregate(),
+        checkpoints=plan(str(folder), keep_last=1),
+        workers=1,
+        **options,
+    )
+
+
+def predict(model):
+    rows = make_rows(100).slice(0, 6)
+    tabular = "color" in model.data.spec.features
+    return model.predict(rows if tabular else np.column_stack([rows["a"], rows["b"]])).tolist()
+
+
+def search(folder, on_trial=None):
+    from sparkdl import samplers, tuning
+
+    return tuning.search(
+        make_rows(),
+        nn.Dense(2),
+        sparkdl.DataSpec(("a", "b"), "label", valid_fraction=0.25),
+        {"optimizer.lr": [0.003, 0.01, 0.03, 0.1]},
+        sampler=samplers.GridSearch(),
+        training=sparkdl.Training(epochs=2, dtype="float64"),
+        slots=1,
+        folder=str(folder),
+        on_trial=on_trial,
+    )
+
+
+def retrain(folder, day, spark):
+    from sparkdl import config, lake
+
+    for path in (folder / "lake").rglob("*.parquet"):
+        os.utime(path, (1e9, 1e9))  # a manifest compares modification times, which git does not keep
+    sections = {
+        "data": {"features": ["a", "b"], "label": "label"},
+        "model": {"name": "mlp", "hidden": [4]},
+        "optimizer": {"name": "adam", "lr": 0.05},
+        "training": {"epochs": 3, "workers": 1, "dtype": "float64"},
+        "lake": {"path": str(folder / "lake"), "partition": "day"},
+        "evaluation": {"holdout": 1, "margin": 1.0},
+        "registry": {"path": str(folder / "registry"), "name": "golden"},
+    }
+    lake.retrain(config.from_dict(sections), day, spark=spark)
+    return lake.Registry.at(str(folder / "registry"), "golden")
+
+
+def score_pipeline(model, spark):
+    rows = model.transform(spark.createDataFrame(make_rows(100).slice(0, 6).to_pylist())).collect()
+    return [[row.prediction, *row.probability] for row in rows]
+
+
+def record_search(folder, scratch):
+    def copy_journal(record):
+        trials.append(record)
+        if len(trials) == 2:
+            shutil.copytree(scratch / "search", folder / "search", ignore=shutil.ignore_patterns(".*", "*.html"))
+
+    trials = []
+    return {"search": predict(search(scratch / "search", copy_journal).model)}
+
+
+def record_spark(folder, scratch):
+    from pyspark.ml import Pipeline
+    from pyspark.ml.feature import SQLTransformer, VectorAssembler
+    from pyspark.sql import SparkSession
+
+    from sparkdl.ml import NeuralNetworkClassifier
+
+    spark = SparkSession.builder.master("local[2]").config("spark.sql.shuffle.partitions", 2).getOrCreate()
+    stages = [
+        SQLTransformer(statement="SELECT a, b, double(a > b) AS label FROM __THIS__"),
+        VectorAssembler(inputCols=["a", "b"], outputCol="features"),
+        NeuralNetworkClassifier(network={"name": "mlp", "hidden": [4]}, maxIter=2, numWorkers=1),
+    ]
+    model = Pipeline(stages=stages).fit(spark.createDataFrame(make_rows().to_pylist()))
+    model.save(str(scratch / "pipeline"))
+    for index, day in enumerate(DAYS):
+        (scratch / f"lake/day={day}").mkdir(parents=True)
+        pq.write_table(make_rows(48 * index), scratch / f"lake/day={day}/rows.parquet")
+    for day in DAYS[1:3]:
+        retrain(scratch, day, spark)
+    for name in ("pipeline", "lake", "registry"):
+        shutil.copytree(scratch / name, folder / name, ignore=shutil.ignore_patterns(".*", "*.html"))
+    versions = retrain(scratch, DAYS[3], spark).versions()
+    return {"pipeline": score_pipeline(model, spark), "registry": [predict(sparkdl.load(v.model)) for v in versions]}
+
+
+def record(folder, scratch):
+    """Write the running release's models, checkpoints and predictions to a new folder."""
+    folder.mkdir(parents=True)
+    first_release = not Path(sparkdl.__file__).with_name("tuning").exists()
+    expected = {}
+    for case in ("classification", "regression", "custom", *(() if first_release else ("tabular",))):
+        train(case, folder / case / "unfinished", callbacks=[StopMidEpoch()])
+        model = train(case, folder / case / "finished")
+        model.save(str(folder / case / "model"))
+        expected[case] = predict(model)
+    if not first_release:
+        expected |= record_search(folder, scratch) | record_spark(folder, scratch)
+    (folder / "predictions.json").write_text(json.dumps(expected) + "\n")
+
+
+if __name__ == "__main__":
+    from tests.support import releases  # so that custom classes are not stored as members of __main__
+
+    with tempfile.TemporaryDirectory() as temporary:
+        releases.record(Path(sys.argv[1]), Path(temporary))

@@ -1,0 +1,169 @@
+"""Deprecated names behave like their replacements and warn at the caller's line."""
+
+from __future__ import annotations
+
+import dataclasses
+import importlib
+import inspect
+import pickle
+import pkgutil
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import sparkdl
+from sparkdl import nn, optim
+from sparkdl._compat import aliases, check_format_version, resolve_key, upgrade_keys
+from sparkdl._compat.deprecation import alias_arguments, alias_member
+from sparkdl.errors import ConfigError, DataError, ModelFormatError
+from tests.support import releases
+
+ignore_deprecations = pytest.mark.filterwarnings("ignore:.* is deprecated; use:DeprecationWarning")
+
+
+@ignore_deprecations
+def test_every_row_of_the_table_has_a_target():
+    for old, new in aliases.MOVED_MODULES.items():
+        assert importlib.import_module(old) is importlib.import_module(new) or new.startswith(f"{old}."), old
+    for path in aliases.RENAMED_NAMES:
+        pkgutil.resolve_name(path)
+    for path, new in aliases.RENAMED_MEMBERS.items():
+        cls = pkgutil.resolve_name(path.rpartition(".")[0])
+        assert hasattr(cls, new) or new in inspect.signature(cls).parameters or f"self.{new}" in inspect.getsource(cls)
+    for path, renames in aliases.RENAMED_ARGUMENTS.items():
+        parameters = inspect.signature(pkgutil.resolve_name(path)).parameters
+        assert set(renames.values()) <= set(parameters), path
+        assert not set(renames) & set(parameters), path
+
+
+def test_old_name_warns_once_at_the_importing_line():
+    with pytest.warns(DeprecationWarning, match="use sparkdl.optim.StepDecay") as caught:
+        from sparkdl.optim import Step
+    assert Step is optim.StepDecay
+    assert [warning.filename for warning in caught] == [__file__]
+
+
+def test_star_import_provides_old_names_without_a_warning():
+    exec("from sparkdl.optim import *", namespace := {})
+    assert namespace["Step"] is optim.StepDecay
+
+
+def test_old_module_path_does_not_shadow_a_function(monkeypatch):
+    monkeypatch.delitem(sys.modules, "sparkdl.data.augment", raising=False)
+    with pytest.warns(DeprecationWarning, match="The module sparkdl.data.augment") as caught:
+        from sparkdl.data.augment import augment
+    assert sparkdl.data.augment is augment
+    assert caught[0].filename == __file__
+
+
+def test_aliases_and_lazy_subpackages_work_from_a_zip_file(tmp_path):
+    package = Path(sparkdl.__file__).parent
+    with zipfile.ZipFile(tmp_path / "sparkdl.zip", "w") as archive:
+        for path in package.rglob("*.py"):
+            archive.write(path, path.relative_to(package.parent))
+    code = (
+        "import sys; sys.path.insert(0, 'sparkdl.zip'); import sparkdl; assert '.zip' in sparkdl.optim.__file__;"
+        "assert sparkdl.optim.Step is sparkdl.optim.StepDecay; assert sparkdl.control is sparkdl.distributed"
+    )
+    subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True, timeout=300)
+
+
+@ignore_deprecations
+def test_renamed_dataclass_field_can_be_passed_read_and_replaced():
+    spec, other = sparkdl.DataSpec(("a",), "y"), sparkdl.DataSpec(("b",), "y")
+    section = pickle.loads(pickle.dumps(sparkdl.config.DataConfig(columns=spec, train="rows.csv")))
+    assert section.columns == section.spec == spec
+    assert dataclasses.replace(section, columns=other).spec == other
+
+
+@ignore_deprecations
+def test_override_of_an_old_method_name_is_still_called():
+    class Base:
+        def scale(self, factor=1):
+            return 2 * factor
+
+        @classmethod
+        def create(cls):
+            return cls()
+
+    alias_arguments(Base, "scale", {"by": "factor"})
+    alias_member(Base, "scaled", "scale")
+    alias_member(Base, "created", "create")
+
+    class Custom(Base):
+        def scaled(self, by=1):
+            return super().scaled(by=by) + 1
+
+    assert (Base().scaled(by=3), Custom.created().scale(3)) == (6, 7)
+    with pytest.raises(TypeError, match="got both factor and its old name by"):
+        Base().scale(by=1, factor=1)
+
+
+@ignore_deprecations
+def test_custom_subclass_accepts_the_old_name_of_an_inherited_field():
+    @dataclasses.dataclass(frozen=True)
+    class Custom(sparkdl.strategies.AllReduce):
+        extra: int = 0
+
+    assert Custom(few_slots="tree_aggregate", extra=1).on_insufficient_slots == "tree_aggregate"
+
+
+def test_old_configuration_keys_are_translated(monkeypatch):
+    monkeypatch.setitem(aliases.RENAMED_KEYS, "section.old", "new")
+    with pytest.warns(DeprecationWarning, match="section.old is deprecated; use section.new"):
+        assert upgrade_keys({"section": {"old": 1}, "old": 2}) == {"section": {"new": 1}, "old": 2}
+    assert resolve_key("section.old.x", warn=False) == "section.new.x"
+    with pytest.raises(ConfigError, match="both are set"):
+        upgrade_keys({"old": 1, "new": 2}, "section")
+
+
+@ignore_deprecations
+def test_removed_members_of_the_first_release_work():
+    ctx = dataclasses.replace(nn.Ctx(ready=print), sync=len)
+    assert (ctx.exchange.ready, ctx.exchange.allreduce, ctx.sync, ctx.outer) == (print, len, len, None)
+    assert sparkdl.CheckpointPlan("folder", config="digest").config == "digest"
+    assert sparkdl.strategies.ParameterServer(servers=2, dedicated=True).spare == 2
+    assert sparkdl.strategies.AllReduce().spare == 0
+    vector, state = np.ones(2), {"residual": np.full(2, 3.0)}
+    sparkdl.comm.compress.Residual().flush(vector, state)
+    assert (vector.tolist(), state["residual"].tolist()) == ([4, 4], [0, 0])
+    with pytest.raises(DataError, match="'c'"):
+        sparkdl.data.LabelMap(("a", "b")).check({"c"})
+    sections = {"data": {"train": "x.csv", "features": ["a"], "label": "y"}}
+    changes = {}, {"output": {"model": "m"}}, {"training": {"seed": 1}}
+    base, moved, reseeded = (sparkdl.config.digest(sparkdl.config.from_dict(sections | c)) for c in changes)
+    assert base == moved != reseeded
+
+
+@ignore_deprecations
+def test_manual_training_step_of_the_first_release_works(tmp_path):
+    rows, tasks = releases.make_rows(), []
+    options = {"optimizer": optim.SGD(0.5), "master": "threads", "workers": 1, "on_start": tasks.append}
+    sparkdl.ml.fit(rows, nn.Dense(2), sparkdl.DataSpec(("a", "b"), "label"), **options)
+    (task,) = tasks
+    shards = sparkdl.data.spool_local(rows.to_batches(), task.info.spec, parts=2, folder=tmp_path, spare=1)
+    assert tuple(shards.info.train_counts) == (0, 48)
+    task = dataclasses.replace(task, info=shards.info)
+    params = np.zeros(6, np.float32)
+    worker = sparkdl.train.ShardWorker(task, handle=shards.handles[1])
+    vector = worker.gradient(params, 0, 0).vec
+    worker.close()
+    expected = -0.5 * vector[: -sparkdl.train.TAIL] / 32
+    sparkdl.train.apply_update(task, sparkdl.train.Run(params, task.optimizer.init(params)), vec=vector)
+    assert params.any()
+    np.testing.assert_allclose(params, expected, rtol=1e-6)
+
+
+def test_missing_format_version_means_version_one():
+    assert check_format_version({}, 2, "file") == 1
+    assert check_format_version({"format_version": "2"}, 2, "file") == 2
+
+
+@pytest.mark.parametrize("version", [3, 0, None, True, 1.5, "x"])
+def test_newer_or_invalid_format_version_is_rejected(version):
+    with pytest.raises(ModelFormatError, match="Upgrade sparkdl" if version == 3 else "must be a positive integer"):
+        check_format_version({"format_version": version}, 2, "file")

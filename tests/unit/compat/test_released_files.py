@@ -1,0 +1,94 @@
+"""Files written by released commits give the same predictions today, and training resumes from them."""
+
+from __future__ import annotations
+
+import json
+import shutil
+
+import numpy as np
+import pytest
+
+import sparkdl
+from tests.support import releases
+from tests.support.releases import EPOCHS, GOLDEN, STOP_STEP, predict, train
+
+CASES = [(path.parts[-3], path.parts[-2]) for path in sorted(GOLDEN.glob("*/*/model"))]
+
+
+def releases_with(name):
+    return pytest.mark.parametrize("release", [path.parent.name for path in sorted(GOLDEN.glob(f"*/{name}"))])
+
+
+def read_expected(release, case):
+    return json.loads((GOLDEN / release / "predictions.json").read_text())[case]
+
+
+@pytest.mark.parametrize(("release", "case"), CASES)
+def test_saved_model_predicts_the_same_before_and_after_resaving(release, case, tmp_path):
+    model = sparkdl.load(str(GOLDEN / release / case / "model"))
+    np.testing.assert_allclose(predict(model), read_expected(release, case), rtol=1e-9)
+    model.save(str(tmp_path / "model"))
+    assert predict(sparkdl.load(str(tmp_path / "model"))) == predict(model)
+
+
+def test_load_accepts_custom_classes_by_kind():
+    path = str(GOLDEN / "fa8dc0c/custom/model")
+    model = sparkdl.load(path, layers={"affine": releases.Affine}, losses={"half_square": releases.HalfSquare})
+    np.testing.assert_allclose(predict(model), read_expected("fa8dc0c", "custom"), rtol=1e-9)
+
+
+@pytest.mark.parametrize("checkpoint", ["unfinished", "finished"])
+@pytest.mark.parametrize(("release", "case"), CASES)
+def test_resuming_gives_the_model_of_the_uninterrupted_release(release, case, checkpoint, tmp_path):
+    folder = shutil.copytree(GOLDEN / release / case / checkpoint, tmp_path / "checkpoints")
+    model = train(case, folder)
+    assert model.updates == (3 * EPOCHS - STOP_STEP if checkpoint == "unfinished" else 0)
+    np.testing.assert_allclose(predict(model), read_expected(release, case), rtol=1e-9)
+    assert predict(train(case, folder)) == predict(model)
+
+
+@releases_with("regression")
+def test_fine_tuning_keeps_the_target_scale(release, tmp_path):
+    model = train("regression", tmp_path, epochs=1, weights=GOLDEN / release / "regression/model")
+    np.testing.assert_allclose(predict(model), read_expected(release, "regression"), rtol=0.05)
+
+
+@releases_with("search")
+def test_search_runs_only_the_remaining_trials(release, tmp_path):
+    trials = []
+    result = releases.search(shutil.copytree(GOLDEN / release / "search", tmp_path / "search"), trials.append)
+    assert len(trials) == 2
+    np.testing.assert_allclose(predict(result.model), read_expected(release, "search"), rtol=1e-9)
+
+
+@releases_with("registry")
+def test_registry_serves_and_rolls_back(release, tmp_path):
+    registry = sparkdl.lake.Registry.at(str(shutil.copytree(GOLDEN / release / "registry", tmp_path / "r")), "golden")
+    first, second, _ = read_expected(release, "registry")
+    np.testing.assert_allclose(predict(sparkdl.load(registry.current().model)), second, rtol=1e-9)
+    np.testing.assert_allclose(predict(sparkdl.load(registry.rollback().model)), first, rtol=1e-9)
+
+
+@pytest.mark.long
+@releases_with("registry")
+def test_retraining_continues_from_the_production_version(release, tmp_path, spark):
+    for name in ("lake", "registry"):
+        shutil.copytree(GOLDEN / release / name, tmp_path / name)
+    versions = releases.retrain(tmp_path, releases.DAYS[3], spark).versions()
+    predictions = [predict(sparkdl.load(version.model)) for version in versions]
+    np.testing.assert_allclose(predictions, read_expected(release, "registry"), rtol=1e-9)
+
+
+@pytest.mark.long
+@releases_with("pipeline")
+def test_pipeline_model_predicts_the_same(release, spark):
+    from pyspark.ml import PipelineModel
+
+    model = PipelineModel.load(str(GOLDEN / release / "pipeline"))
+    np.testing.assert_allclose(releases.score_pipeline(model, spark), read_expected(release, "pipeline"), rtol=1e-5)
+
+
+@pytest.mark.parametrize("epochs", [EPOCHS, 2 * EPOCHS])
+def test_schedule_change_is_detected_without_a_stored_run_length(epochs, tmp_path, caplog):
+    train("tabular", shutil.copytree(GOLDEN / "f2e516a/tabular/unfinished", tmp_path / "checkpoints"), epochs)
+    assert ("changes the learning rate schedule" in caplog.text) is (epochs > EPOCHS)
