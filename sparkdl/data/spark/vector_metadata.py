@@ -1,4 +1,4 @@
-"""What the entries of a DataFrame's vectors are called, and what they are, as Spark ML's stages have noted it."""
+"""Read and compare the ML attributes that stages such as VectorAssembler and StringIndexer attach to columns."""
 
 from __future__ import annotations
 
@@ -6,38 +6,40 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from pyspark.ml.linalg import VectorUDT
 from pyspark.sql import DataFrame
 from pyspark.sql import types as T
 
+from sparkdl.data.info import DataInfo
 from sparkdl.data.spark.columns import named_column
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import Category, Kind
+from sparkdl.errors import DataError
 
-__all__ = ["MOST_ENTRIES", "attributes", "classes_of", "with_entries"]
+__all__ = ["MAX_ENTRIES", "attributes", "check_attributes", "classes_of", "record_attributes", "with_entries"]
 
-MOST_ENTRIES = 512  # of a vector that is taken as a table: each gets vectors of its own in the network
+MAX_ENTRIES = 512  # longest vector that is split into tabular features, each with its own embedding
+UNKNOWN_LABEL = "__unknown"  # appended by StringIndexer(handleInvalid="keep")
 
 
 def with_entries(df: DataFrame, spec: DataSpec) -> DataSpec:
-    """The spec with features that are vectors, or arrays of numbers, as the columns of a table.
+    """Return a spec that treats each entry of a vector or numeric array feature as a tabular column.
 
-    Entries are called as VectorAssembler has noted, else `features[0]`; those that StringIndexer has made are
-    categories. Columns of more than MOST_ENTRIES entries stay as they are. Without such notes the first row is read.
+    Entries take their names from VectorAssembler, or are called `features[0]` and so on. StringIndexer outputs are
+    categorical. Vectors longer than MAX_ENTRIES are not split. Without ML attributes, the first row gives the length.
     """
     if spec.shape is not None or spec.image != "none":
         return spec
     features, entries, kinds = list[str](), dict(spec.entries), dict[str, Kind]()
-    opened = {entry for names in entries.values() for entry in names}
+    existing_entries = {entry for names in entries.values() for entry in names}
     taken = {*spec.read_columns}
     for name in spec.features:
-        size = _size(df, name) if name in df.columns and name not in {*spec.columns, *opened} else 0
-        if not 0 < size <= MOST_ENTRIES:
+        size = _count_entries(df, name) if name in df.columns and name not in {*spec.columns, *existing_entries} else 0
+        if not 0 < size <= MAX_ENTRIES:
             features.append(name)
             continue
-        noted = attributes(df, name)
-        names = _names(name, size, noted, taken)
-        kinds |= {names[attribute["idx"]]: Category() for attribute, nominal in noted if nominal}
+        entry_attributes = attributes(df, name)
+        names = _name_entries(name, size, entry_attributes, taken)
+        kinds |= {names[attribute["idx"]]: Category() for attribute, nominal in entry_attributes if nominal}
         taken |= {*names}
         features += names
         entries[name] = tuple(names)
@@ -45,42 +47,99 @@ def with_entries(df: DataFrame, spec: DataSpec) -> DataSpec:
 
 
 def attributes(df: DataFrame, name: str) -> list[tuple[Mapping[str, Any], bool]]:
-    """What Spark ML's stages have noted of each entry of a column of vectors, and whether it is a category."""
-    groups = _noted(df, name).get("attrs", {})
-    return [(attribute, kind == "nominal") for kind, found in groups.items() for attribute in found]
+    """Return (ML attribute, whether it is categorical) for the entries of a vector column."""
+    groups = _get_ml_attr(df, name).get("attrs", {})
+    return [(attribute, kind == "nominal") for kind, group in groups.items() for attribute in group]
 
 
-def _names(name: str, size: int, noted: Sequence[tuple[Mapping[str, Any], bool]], taken: Collection[str]) -> list[str]:
-    """Of the entries: what they were assembled of, where no other column is called so."""
-    plain = [f"{name}[{i}]" for i in range(size)]
-    names = plain.copy()
-    for attribute, _ in noted:
+def _name_entries(
+    name: str, size: int, entry_attributes: Sequence[tuple[Mapping[str, Any], bool]], taken: Collection[str]
+) -> list[str]:
+    """Name vector entries after their source columns, or by position if those names are not unique."""
+    positional = [f"{name}[{i}]" for i in range(size)]
+    names = positional.copy()
+    for attribute, _ in entry_attributes:
         if attribute.get("name", name) not in {*taken, name}:
             names[attribute["idx"]] = attribute["name"]
-    return names if len({*names}) == size else plain
+    return names if len({*names}) == size else positional
 
 
-def _noted(df: DataFrame, name: str) -> Mapping[str, Any]:
+def _get_ml_attr(df: DataFrame, name: str) -> Mapping[str, Any]:
     return df.schema[name].metadata.get("ml_attr", {})  # type: ignore[no-any-return]
 
 
-def _size(df: DataFrame, name: str) -> int:
-    """The entries of a column of vectors or of arrays of numbers; 0 for another column, or one without values."""
+def _count_entries(df: DataFrame, name: str) -> int:
+    """Return the length of a vector or numeric array column, or 0 if it has another type or only nulls."""
+    from pyspark.ml.linalg import VectorUDT  # a slow import that scoring workers do not need
+
     kind = df.schema[name].dataType
     if not isinstance(kind, VectorUDT | T.ArrayType):
         return 0
     if isinstance(kind, T.ArrayType) and not isinstance(kind.elementType, T.NumericType):
         return 0
-    noted = _noted(df, name)
-    if "num_attrs" in noted or "attrs" in noted:
-        return int(noted.get("num_attrs", 0)) or len(attributes(df, name))
+    ml_attr = _get_ml_attr(df, name)
+    if "num_attrs" in ml_attr or "attrs" in ml_attr:
+        return int(ml_attr.get("num_attrs", 0)) or len(attributes(df, name))
     column = named_column(name)
     row = df.select(column).where(column.isNotNull()).first()
     return 0 if row is None else len(row[0])
 
 
 def classes_of(df: DataFrame, label: str | None) -> tuple[float, ...] | None:
-    """The indices that StringIndexer has given to labels, also to absent ones; None for a column without its notes."""
-    noted = {} if label is None or label not in df.columns else _noted(df, label)
-    count = len(noted.get("vals", ())) or int(noted.get("num_vals", 0))
-    return tuple(map(float, range(count))) if noted.get("type") == "nominal" and count > 1 else None
+    """Return all indices of a StringIndexer label column, including unused ones, or None for other columns."""
+    ml_attr = {} if label is None or label not in df.columns else _get_ml_attr(df, label)
+    count = len(ml_attr.get("vals", ())) or int(ml_attr.get("num_vals", 0))
+    return tuple(map(float, range(count))) if ml_attr.get("type") == "nominal" and count > 1 else None
+
+
+def record_attributes(df: DataFrame, info: DataInfo) -> DataInfo:
+    """Return `info` with the ML attributes of the training columns, for later use by `check_attributes`."""
+    columns = {name: _read_entries(df, name) for name in info.spec.read_columns}
+    return replace(info, vectors={name: entries for name, entries in columns.items() if entries})
+
+
+def check_attributes(df: DataFrame, info: DataInfo, names: Collection[str]) -> None:
+    """Raise DataError if vector entries or category indices in the columns `names` differ in meaning from training.
+
+    Renamed entries, appended categories and columns without ML attributes are accepted.
+    """
+    for name in {*names} & {*df.columns}:
+        # Models from before version 0.2 only stored the entry names of vectors that were split into columns.
+        fallback = {str(i): {"name": entry} for i, entry in enumerate(info.spec.entries.get(name, ()))}
+        if not (trained := info.vectors.get(name, fallback)):
+            continue
+        trained_names = {entry.get("name") for entry in trained.values()}
+        for position, entry in _read_entries(df, name).items():
+            before = trained.get(position, {})
+            old, new = before.get("name"), entry.get("name")
+            # A one-hot entry is named after its category, so any other name changes its meaning.
+            if old and new and old != new and (new in trained_names or before.get("binary")):
+                raise DataError(
+                    f"Entry {position} of the vector column {name!r} is {new!r}, but it was {old!r} in training. Use "
+                    "the same VectorAssembler inputCols, in the same order, and the same fitted encoders."
+                )
+            where = f"column {name!r}" + (f" (entry {new or position!r})" if position else "")
+            _check_category_order(where, before.get("values", ()), entry.get("values", ()))
+
+
+def _check_category_order(where: str, trained: Sequence[str], current: Sequence[str]) -> None:
+    for index, (old, new) in enumerate(zip(trained, current, strict=False)):
+        if old not in (new, UNKNOWN_LABEL):
+            raise DataError(
+                f"Index {index} in {where} means {new!r}, but it meant {old!r} in training. Reuse the fitted "
+                "StringIndexerModel, or append new categories with StringIndexerModel.from_labels."
+            )
+
+
+def _read_entries(df: DataFrame, name: str) -> dict[str, dict[str, Any]]:
+    """Return the name and categories of each vector entry by position. A scalar column has an empty position."""
+    metadata = _get_ml_attr(df, name)
+    if "vals" in metadata:
+        return {"": {"values": metadata["vals"]}}
+    entries = {}
+    for kind, group in metadata.get("attrs", {}).items():
+        for attribute in group:
+            facts = {"name": attribute.get("name"), "values": attribute.get("vals"), "binary": kind == "binary"}
+            if any(facts.values()):
+                entries[str(attribute["idx"])] = {key: value for key, value in facts.items() if value}
+    return entries
