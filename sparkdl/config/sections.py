@@ -59,7 +59,7 @@ class DataConfig:
         synthetic: Number of random rows to train on instead of reading data, for benchmarks.
     """
 
-    spec: Annotated[DataSpec, Inline(without=("target", "dtype", "entries", "unlabelled"))]
+    spec: Annotated[DataSpec, Inline(without=("target", "task", "dtype", "entries", "unlabelled"))]
     train: Path | None = None
     valid: Path | None = None
     test: Path | None = None
