@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Makes .venv with the packages of the extras it is given (pyproject.toml names them), or adds what is missing; renews
-# all when pyproject.toml or constraints.txt changed. PYTHON names the interpreter.
+# Create .venv with the extras given as arguments, or add the missing ones. Reinstall everything if pyproject.toml or
+# constraints.txt has changed. PYTHON selects the interpreter. The pins of constraints.txt need Python 3.11 or newer.
 set -eu
 cd "$(dirname "$0")/.."
 
 venv=.venv
-stamp=$venv/.installed # the versions wanted, then the extras that are there
+stamp=$venv/.installed # line 1: checksum of the requirements; line 2: installed extras
 wanted="$(cat pyproject.toml constraints.txt | cksum) $PWD"
 usable() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; }
 
@@ -17,13 +17,13 @@ for extra in "$@"; do
 done
 [ -z "$missing" ] && usable "$venv/bin/python" && exit 0
 
-if ! { usable "$venv/bin/python" && "$venv/bin/python" -m pip --version; } >/dev/null 2>&1; then # absent or half made
+if ! { usable "$venv/bin/python" && "$venv/bin/python" -m pip --version; } >/dev/null 2>&1; then # missing or incomplete
   for python in ${PYTHON:-python3.11 python3.12 python3.13 python3.14 python3}; do
     usable "$python" && break
     python=
   done
   if [ -z "$python" ]; then
-    echo "Python 3.11 or newer is needed and ${PYTHON:-python3} is not one: install it, or name it: make env PYTHON=/path/to/python" >&2
+    echo "The development environment requires Python 3.11 or newer. Install it, or select it with: make env PYTHON=/path/to/python" >&2
     exit 1
   fi
   if ! output=$("$python" -m venv --clear "$venv" 2>&1); then
@@ -35,10 +35,10 @@ fi
 rm -f "$stamp"
 extras=${extras# }
 echo "Installing packages into $venv (once; about a minute) ..."
-# Left out: compiling all of their modules, of which few are ever imported, and packing Spark's 400 MB only to unpack them.
+# To save time, skip byte-compiling and build PySpark's 400 MB wheel without compression.
 if ! DIST_EXTRA_CONFIG=$PWD/scripts/wheels.cfg "$venv/bin/python" -m pip install -qq --no-compile \
   --disable-pip-version-check -c constraints.txt -e ".${extras:+[${extras// /,}]}"; then
-  echo "The packages above could not be installed. Is there a network, or a local index that pip is told of? Then try again." >&2
+  echo "The packages above could not be installed. Check the network and pip's index settings, then try again." >&2
   exit 1
 fi
 printf '%s\n%s\n' "$wanted" "$extras" >"$stamp"

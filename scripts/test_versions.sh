@@ -1,24 +1,55 @@
 #!/usr/bin/env bash
-# Runs the tests marked `versions` with the oldest and the newest Spark that pyproject.toml allows, each in an environment
-# of its own. PYTHON names the interpreter; arguments go to pytest.
-set -eu
+# Run the tests marked `versions` in two environments, side by side:
+#   oldest  Python 3.10, with Spark 3.5 and the other pins of scripts/oldest-constraints.txt
+#   newest  the newest Python that Spark supports, with the newest Spark that pyproject.toml allows
+# ENVIRONMENTS=oldest selects one. OLDEST_PYTHON and NEWEST_PYTHON override the versions. Arguments go to pytest.
+set -euo pipefail
 cd "$(dirname "$0")/.."
 
-allowed=$(sed -n 's/.*"pyspark\(>=.*\)".*/\1/p' pyproject.toml) # as ">=4.0,<5"
-oldest=${allowed#>=} oldest=${oldest%,*}
-others=$(mktemp)
-trap 'rm -f "$others"' EXIT
-grep -vE '^(pyspark|py4j)==' constraints.txt >"$others"
+find_python() { # VERSION: print an interpreter from the PATH or pyenv, or else install one from conda-forge
+  local python prefix=$PWD/.venv-python-$1
+  for python in "python$1" "${PYENV_ROOT:-$HOME/.pyenv}/versions/$1".*/bin/python "$prefix/bin/python"; do
+    "$python" -c 'import ensurepip, sys; print(sys.executable)' 2>/dev/null && return
+  done
+  if ! micromamba create -qy -p "$prefix" --override-channels -c conda-forge "python=$1" >&2; then
+    echo "Python $1 is required. Put python$1 on the PATH, or install it with pyenv, or install micromamba." >&2
+    return 1
+  fi
+  echo "$prefix/bin/python"
+}
 
-unclosed='ignore::pytest.PytestUnraisableExceptionWarning' # PySpark 4.0 leaves sockets to the garbage collector
-failed=''
-for spark in "==$oldest" "$allowed"; do
-  venv=.venv-spark-$([ "$spark" = "$allowed" ] && echo newest || echo oldest)
-  [ -x "$venv/bin/python" ] || "${PYTHON:-python3}" -m venv --clear "$venv"
-  echo "Installing PySpark $spark into $venv (about two minutes, once) ..."
-  # With its extra, or pip would try all other versions for that of the tests.
+run_environment() { # NAME [PYTEST ARGUMENT...]
+  local name=$1 version constraints spark excluded python
+  shift
+  if [ "$name" = oldest ]; then # training over Spark Connect needs Spark 4
+    version=${OLDEST_PYTHON:-3.10} spark=pyspark excluded='/test_connect\.py$'
+    constraints=$(cat scripts/oldest-constraints.txt)
+  else
+    version=${NEWEST_PYTHON:-3.14} spark='pyspark[connect]' excluded='^$'
+    constraints=$(grep -vE '^(pyspark|py4j)==' constraints.txt)
+  fi
+  local venv=$PWD/.venv-$name-$version
+  if ! "$venv/bin/python" -m pip --version >/dev/null 2>&1; then
+    python=$(find_python "$version")
+    "$python" -m venv --clear --upgrade-deps "$venv" >/dev/null 2>&1
+  fi
+  echo "$constraints" >"$venv/constraints.txt"
   DIST_EXTRA_CONFIG=$PWD/scripts/wheels.cfg "$venv/bin/python" -m pip install -qq --no-compile --upgrade \
-    --disable-pip-version-check -c "$others" "pyspark[connect]$spark" -e '.[image,test]'
-  "$venv/bin/python" -m pytest -n 0 -W "$unclosed" -m versions tests/system "$@" || failed="$failed $venv"
+    --disable-pip-version-check --prefer-binary -c "$venv/constraints.txt" -e '.[delta,iceberg,image,onnx,plot]' \
+    "$spark" obstore pyiceberg-core flask flask-cors hypothesis 'moto[s3]' onnxruntime pytest pytest-timeout scipy
+  "$venv/bin/python" -c 'import platform, pyspark; print("Python", platform.python_version(), "Spark", pyspark.__version__)'
+  # Old PySpark leaves sockets to the garbage collector, and calls deprecated functions of its own dependencies.
+  # shellcheck disable=SC2046
+  PATH=$venv/bin:$PATH PYTHONDONTWRITEBYTECODE='' "$venv/bin/python" -m pytest -q -m versions -o cache_dir="$venv/pytest" \
+    -W ignore::pytest.PytestUnraisableExceptionWarning -W 'ignore:distutils Version' -W 'ignore:The distutils' \
+    $(grep -rl --include='test_*.py' 'mark\.versions' tests | grep -v "$excluded" | sort) "$@"
+}
+
+pids=''
+for name in ${ENVIRONMENTS:-oldest newest}; do
+  (run_environment "$name" "$@" 2>&1 | sed "s/^/[$name] /") &
+  pids="$pids $!"
 done
-[ -z "$failed" ] || { echo "failed:$failed" >&2; exit 1; }
+status=0
+for pid in $pids; do wait "$pid" || status=1; done
+exit $status

@@ -14,7 +14,8 @@ from sparkdl.backends.base import Endpoint, GroupId, Member, Pace, Peers, Remote
 from sparkdl.comm import AllGather, Transport, TransportOptions, in_process_group
 from sparkdl.data import Handle, LocalShards, Placement
 from sparkdl.errors import InvalidValueError
-from sparkdl.storage.files import Files, LocalFiles
+from sparkdl.storage.files import Files
+from sparkdl.storage.filesystems import open_files
 
 __all__ = ["LocalBackend"]
 
@@ -48,7 +49,7 @@ class LocalBackend:
 
     def files(self, path: str) -> Files:
         """Return the file system with which the driver accesses `path`."""
-        return LocalFiles()
+        return open_files(path)
 
     @contextmanager
     def share(self, value: T) -> Iterator[Remote[T]]:

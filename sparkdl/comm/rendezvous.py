@@ -1,4 +1,4 @@
-"""Connects the ranks of a job: they exchange addresses by an allgather of small texts."""
+"""Connect the ranks of a job after exchanging their addresses through an allgather."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ __all__ = ["AllGather", "connect"]
 
 AllGather = Callable[[str], list[str]]
 
-SPIN_S = 100e-6  # a few times what it takes to sleep and be woken
+SPIN_S = 100e-6  # a few times the latency of a sleep and wake-up
 
 
 @dataclass(frozen=True)
 class _RankInfo:
-    """What a rank tells the others: its address, process and host; or why it has failed, and because of which rank."""
+    """A rank's rendezvous record: its address, host and process, or its error and the rank at fault."""
 
     rank: int
     error: str = ""
@@ -57,42 +57,61 @@ def connect(
     options: TransportOptions | None = None,
     peers: Collection[int] | None = None,
 ) -> Transport:
-    """Connects this rank with the others: by shared memory where two of them can share it, by TCP elsewhere.
+    """Connect this rank to its peers, through shared memory where possible and over TCP otherwise.
 
-    allgather(text) returns the texts of all ranks. Every rank calls it once before and once after connecting, also when
-    it has failed: then its text says so, and all ranks raise the same RendezvousError. (With size 1 it is not called.)
-    All connections are made here, and no port stays open. peers: the ranks to connect with, by default all; two ranks
-    are connected if either names the other.
+    All ranks call this together. All connections are made here, and no port stays open afterwards.
 
-    secret: the same random bytes on all ranks, made for this job. Together with job_id and attempt it authenticates
-    them: others, and ranks of an earlier attempt, are refused.
+    Args:
+        rank: Index of this rank.
+        size: Number of ranks.
+        allgather: Takes this rank's string and returns the strings of all ranks. It is called before and after
+            connecting, even by a rank that has failed, and not at all if `size` is 1.
+        secret: At least 16 random bytes, shared by the ranks of this job, with which they authenticate each other.
+        job_id: Identifier of the job. Connections from other jobs are rejected.
+        attempt: Restart counter. Connections from other attempts are rejected.
+        options: Timeouts, addresses and encryption.
+        peers: Ranks to connect to, by default all. Two ranks are connected if either lists the other.
+
+    Returns:
+        The connected transport.
+
+    Raises:
+        RendezvousError: On all ranks, if any of them cannot connect.
     """
     options = options or TransportOptions()
     identity = Identity.of(rank, size, job_id, attempt, secret)
     if size == 1:
         return Mesh(rank, (host_id(),), {}, {}, WakeEvent(), options, 0.0)
     listener, infos = _exchange_addresses(rank, size, allgather, options, peers)
-    with listener, ExitStack() as made:
+    with listener, ExitStack() as cleanup:
         wake_event = WakeEvent()
-        made.callback(wake_event.close)
-        connector = _connector(identity, listener, infos, wake_event, options)
-        made.callback(connector.close)
+        cleanup.callback(wake_event.close)
+        connector = _create_connector(identity, listener, infos, wake_event, options)
+        cleanup.callback(connector.close)
         failure = None
         try:
             connector.run()
         except Exception as error:  # of any kind: the others must know, or they would wait for ever
             failure = error
-        _exchange(allgather, _outcome(rank, failure), size)
+        _exchange(allgather, _describe_outcome(rank, failure), size)
         hosts = tuple(info.host for info in infos)
-        mesh = Mesh(rank, hosts, _channels(connector), _control(connector), wake_event, options, _spin_s(rank, infos))
-        made.pop_all()
+        mesh = Mesh(
+            rank,
+            hosts,
+            _build_channels(connector),
+            _get_control_streams(connector),
+            wake_event,
+            options,
+            _choose_spin_time(rank, infos),
+        )
+        cleanup.pop_all()
         return mesh
 
 
 def _exchange_addresses(
     rank: int, size: int, allgather: AllGather, options: TransportOptions, peers: Collection[int] | None
 ) -> tuple[socket.socket, list[_RankInfo]]:
-    """This rank's listening socket, and the infos of all ranks."""
+    """Open a listening socket and return it with the rendezvous records of all ranks."""
     listener = None
     try:
         listener = listen(options)
@@ -108,7 +127,7 @@ def _exchange_addresses(
             peers=None if peers is None else sorted(peers),
         )
     except Exception as error:
-        info = _outcome(rank, error)
+        info = _describe_outcome(rank, error)
     try:
         infos = _exchange(allgather, info, size)
         _check_loopback(rank, infos)
@@ -121,21 +140,24 @@ def _exchange_addresses(
 
 
 def _exchange(allgather: AllGather, info: _RankInfo, size: int) -> list[_RankInfo]:
-    """The infos of all ranks, in rank order. If one has failed, all raise the same error."""
+    """Allgather the rendezvous records in rank order. If one holds an error, all ranks raise it."""
     infos = sorted(
         (_RankInfo(**json.loads(text)) for text in allgather(json.dumps(asdict(info)))), key=lambda c: c.rank
     )
     if [other.rank for other in infos] != list(range(size)):
-        raise RendezvousError(f"allgather brought {[c.rank for c in infos]}, not ranks 0..{size - 1}", rank=info.rank)
+        raise RendezvousError(
+            f"allgather must return one record for each of ranks 0..{size - 1}; got {[c.rank for c in infos]}",
+            rank=info.rank,
+        )
     if failed := [other for other in infos if other.error]:
-        # Ranks that cannot reach the same one name it; it names one of them. So the one that most name is the cause.
+        # An unreachable rank blames one peer, but all of its peers blame it, so take the majority.
         culprit = Counter(other.culprit for other in failed).most_common(1)[0][0]
         first = next(other for other in failed if other.culprit == culprit)
         raise RendezvousError(f"the ranks could not connect: {first.error}", rank=info.rank, culprit=culprit)
     return infos
 
 
-def _outcome(rank: int, failure: Exception | None) -> _RankInfo:
+def _describe_outcome(rank: int, failure: Exception | None) -> _RankInfo:
     if failure is None:
         return _RankInfo(rank)
     if isinstance(failure, CommError) and failure.culprit is not None:
@@ -144,7 +166,7 @@ def _outcome(rank: int, failure: Exception | None) -> _RankInfo:
 
 
 def _check_loopback(rank: int, infos: list[_RankInfo]) -> None:
-    """Refuse a rank that listens where another host's ranks cannot reach it."""
+    """Raise RendezvousError if a rank listens on loopback while other ranks run on another host."""
     hosts = {info.host for info in infos}
     for info in infos:
         if ipaddress.ip_address(info.address).is_loopback and len(hosts) > 1:
@@ -156,7 +178,7 @@ def _check_loopback(rank: int, infos: list[_RankInfo]) -> None:
             )
 
 
-def _connector(
+def _create_connector(
     identity: Identity,
     listener: socket.socket,
     infos: list[_RankInfo],
@@ -164,18 +186,18 @@ def _connector(
     options: TransportOptions,
 ) -> Connector:
     me = infos[identity.rank]
-    others = [info for info in infos if info is not me and (_wants(me, info) or _wants(info, me))]
+    others = [info for info in infos if info is not me and (_lists_peer(me, info) or _lists_peer(info, me))]
     addresses = {info.rank: (info.address, info.port) for info in others}
     sharing = [info.rank for info in others if info.memory and me.memory and info.host == me.host]
     options = replace(options, streams=min(info.streams for info in infos))
     return Connector(identity, listener, addresses, sharing, wake_event, options)
 
 
-def _wants(one: _RankInfo, other: _RankInfo) -> bool:
+def _lists_peer(one: _RankInfo, other: _RankInfo) -> bool:
     return one.peers is None or other.rank in one.peers
 
 
-def _channels(connector: Connector) -> dict[int, Channel]:
+def _build_channels(connector: Connector) -> dict[int, Channel]:
     channels: dict[int, Channel] = dict(connector.memory)
     for peer in {edge.peer for edge in connector.streams if edge.stream}:
         edges = sorted(edge for edge in connector.streams if edge.peer == peer and edge.stream)
@@ -183,11 +205,11 @@ def _channels(connector: Connector) -> dict[int, Channel]:
     return channels
 
 
-def _control(connector: Connector) -> dict[int, Stream]:
+def _get_control_streams(connector: Connector) -> dict[int, Stream]:
     return {edge.peer: stream for edge, stream in connector.streams.items() if edge.stream == 0}
 
 
-def _spin_s(rank: int, infos: list[_RankInfo]) -> float:
-    """How long to look again before sleeping: not at all where ranks are threads, which hold each other up."""
-    here = [info.process for info in infos if info.host == infos[rank].host]
-    return SPIN_S if len(set(here)) == len(here) else 0.0
+def _choose_spin_time(rank: int, infos: list[_RankInfo]) -> float:
+    """Return the busy-wait time before sleeping. It is 0 if ranks are threads, which compete for the GIL."""
+    local_pids = [info.process for info in infos if info.host == infos[rank].host]
+    return SPIN_S if len(set(local_pids)) == len(local_pids) else 0.0

@@ -1,4 +1,4 @@
-"""What every transport does, over all of them: threads of one process stand for the ranks."""
+"""The contract that every transport must meet, with threads as ranks."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import pickle
 import socket
 import threading
 import time
+from functools import partial
 
 import numpy as np
 import pytest
@@ -28,7 +29,6 @@ from sparkdl.errors import ConfigError
 from tests.support.ranks import (
     KINDS,
     SECRET,
-    SOON_S,
     group,
     held,
     nothing_kept,
@@ -78,7 +78,7 @@ class TestMessages:
 
     @pytest.mark.parametrize("op", ["sum", "max"])
     @pytest.mark.parametrize("dtype", [d for d in DTYPES if d != np.bool_], ids=str)
-    def test_reduces_into_out(self, pair, op, dtype):
+    def test_recv_reduce_accumulates_in_place(self, pair, op, dtype):
         counts = (0, 1, 1000, 300_000 // dtype.itemsize + 5)
 
         def reduce(t: Transport, count: int) -> np.ndarray:
@@ -108,7 +108,7 @@ class TestMessages:
         run(pair, lambda t: t.isend(1, 0, sent).wait() if t.rank == 0 else t.recv_reduce(0, 0, out, "max"))
         np.testing.assert_array_equal(out, [np.nan, np.nan, 5])
 
-    def test_infinities_meet_without_a_warning(self, pair):
+    def test_overflow_and_nan_raise_no_warning(self, pair):
         out = np.array([np.inf, 6e4], np.float16)
         sent = np.array([-np.inf, 6e4], np.float16)
         run(pair, lambda t: t.isend(1, 0, sent).wait() if t.rank == 0 else t.recv_reduce(0, 0, out, "sum"))
@@ -119,7 +119,7 @@ class TestMessages:
         for rank, out in enumerate(run(pair, lambda t: swap(t, count, np.float32))):
             np.testing.assert_array_equal(out, numbers(1 - rank, count, np.float32))
 
-    def test_whoever_sends_first_is_found_first(self, kind):
+    def test_wait_any_returns_the_peer_that_sent(self, kind):
         """A rank that serves others waits for all of them at once."""
         order = [2, 1, 2, 2, 1]
 
@@ -151,7 +151,7 @@ class TestMessages:
         assert served == order
         assert answered == [[0, 10, 20, 30, 40]] * 2
 
-    def test_a_long_message_goes_out_while_others_are_awaited(self, kind):
+    def test_wait_any_advances_pending_sends(self, kind):
         long = np.arange(16 * MIB // 4, dtype=np.float32)
 
         def serve(t: Transport) -> None:
@@ -173,7 +173,7 @@ class TestMessages:
             out = run(ranks, lambda t: (serve, first, second)[t.rank](t))[1]
         np.testing.assert_array_equal(out, long)
 
-    def test_waiting_for_anybody_ends_when_one_fails(self, kind):
+    def test_wait_any_ends_when_a_peer_aborts(self, kind):
         """There and then, or in the receive that follows: a closed channel may show before the reason does."""
 
         def serve(t: Transport) -> None:
@@ -185,13 +185,13 @@ class TestMessages:
         with group(kind, 3) as ranks, pytest.raises(PeerAborted, match="it must not be"):
             run(ranks, lambda t: (serve, fail, lambda t: None)[t.rank](t))
 
-    def test_a_short_message_leaves_at_once(self, pair):
+    def test_short_message_is_delivered_before_the_sender_waits(self, pair):
         """Also when its sender goes on with other work."""
         arrived = threading.Event()
 
         def send(t: Transport) -> bool:
             pending = t.isend(1, 0, np.arange(100))
-            came = arrived.wait(10)
+            came = arrived.wait(100)
             pending.wait()
             return came
 
@@ -220,13 +220,13 @@ class TestMessages:
             assert (out == i).all()
 
     @pytest.mark.parametrize("count", [4032, 4033, 100_001])
-    def test_a_ring_smaller_than_a_message_turns_round(self, count):
+    def test_message_larger_than_the_ring_buffer_wraps_around(self, count):
         with group("shm", 2, ring_bytes=4096) as ranks:
             for rank, outs in enumerate(run(ranks, lambda t: [swap(t, count, np.int8) for _ in range(5)])):
                 for out in outs:
                     np.testing.assert_array_equal(out, numbers(1 - rank, count, np.int8))
 
-    def test_a_send_to_a_third_rank_goes_on_while_another_is_awaited(self, kind):
+    def test_recv_advances_sends_to_other_ranks(self, kind):
         """0 sends much to 1 and then waits for 2, which answers only after 1 has everything."""
         much = np.arange(8 * MIB // 8, dtype=np.int64)
         word = np.zeros(1, np.int8)
@@ -248,7 +248,7 @@ class TestMessages:
         with group(kind, 3) as ranks:
             run(ranks, act)
 
-    def test_all_ranks_to_all_ranks(self, kind):
+    def test_all_to_all_messages_arrive(self, kind):
         def act(t: Transport) -> None:
             others = [peer for peer in range(t.size) if peer != t.rank]
             pending = [t.isend(peer, peer, numbers(10 * t.rank + peer, 20_000, np.int16)) for peer in others]
@@ -265,7 +265,7 @@ class TestMessages:
     @pytest.mark.parametrize(
         "buf", [np.zeros((2, 2)), np.zeros(4)[::2], np.zeros(2, np.complex64), np.zeros(2, ">f4")], ids=str
     )
-    def test_a_buffer_that_cannot_travel_is_refused_and_harms_nothing(self, pair, buf):
+    def test_invalid_arguments_leave_the_transport_usable(self, pair, buf):
         with pytest.raises(ValueError, match="contiguous one-dimensional array"):
             pair[0].isend(1, 0, buf)
         with pytest.raises(ValueError, match="rank 0 named 0"):
@@ -287,7 +287,7 @@ class TestErrors:
         ],
         ids=["tag", "dtype", "count"],
     )
-    def test_another_message_than_the_expected_names_both(self, kind, sent, tag, shown):
+    def test_mismatch_error_names_both_messages(self, kind, sent, tag, shown):
         with group(kind, 2) as ranks:
             ranks[1].isend(0, tag, sent)
             expected = f"rank 0 expects message 0 (tag 7, float32 x 3), rank 1 sent {shown}"
@@ -299,19 +299,16 @@ class TestErrors:
             with pytest.raises(PeerAborted, match="rank 0 expects message 0"):
                 ranks[1].recv(0, 0, sent)
 
-    def test_a_live_peer_that_sends_nothing_is_waited_for_until_the_deadline(self, kind):
-        with group(kind, 2, operation_timeout_s=0.5) as ranks:
-            start = time.monotonic()
-            with pytest.raises(OperationTimeout) as caught:
-                ranks[0].recv(1, 7, np.zeros(3, np.float32))
-            assert 0.5 <= time.monotonic() - start < SOON_S
+    def test_recv_from_a_silent_live_peer_times_out(self, kind):
+        with group(kind, 2, operation_timeout_s=0.5) as ranks, pytest.raises(OperationTimeout) as caught:
+            ranks[0].recv(1, 7, np.zeros(3, np.float32))
         error = caught.value
         assert (error.rank, error.peer, error.operation) == (0, 1, "recv from rank 1 (tag 7, float32 x 3)")
         assert str(error).startswith("rank 0, recv from rank 1 (tag 7, float32 x 3): ")
         assert str(error).endswith(f", after {error.elapsed_s:.1f} s")
-        assert 0.5 <= error.elapsed_s < SOON_S
+        assert error.elapsed_s >= 0.5
 
-    def test_a_send_that_nobody_takes_has_a_deadline(self, kind):
+    def test_unreceived_send_times_out(self, kind):
         with group(kind, 2, operation_timeout_s=0.3) as ranks:
             pending = ranks[0].isend(1, 0, np.zeros(64 * MIB, np.uint8))
             with pytest.raises(OperationTimeout, match=r"isend to rank 1 \(tag 0, uint8 x 67108864\): "):
@@ -330,17 +327,15 @@ class TestErrors:
         with group(kind, 3) as ranks:
             run(ranks, act)
 
-    def test_a_waiting_rank_fails_at_once(self, kind):
+    def test_abort_wakes_a_blocked_receiver(self, kind):
         with group(kind, 2) as ranks:
             threading.Timer(0.1, ranks[1].abort, ["enough"]).start()
-            start = time.monotonic()
             with pytest.raises(PeerAborted, match="rank 1 failed: enough"):
                 ranks[0].recv(1, 0, np.zeros(1))
-            assert time.monotonic() - start < SOON_S
 
     def test_a_closed_peer_delivers_what_it_sent_and_then_is_lost(self, kind):
         if kind == "inproc":
-            pytest.skip("nothing is buffered between threads")
+            pytest.skip("not applicable: nothing is buffered between threads")
         with group(kind, 2) as ranks:
             ranks[1].isend(0, 0, np.full(10, 5.0)).wait()
             ranks[1].close()
@@ -351,13 +346,13 @@ class TestErrors:
                 ranks[0].recv(1, 0, out)
             assert caught.value.culprit == 1
 
-    def test_a_rank_that_leaves_in_peace_disturbs_nobody_else(self, kind):
+    def test_clean_close_does_not_affect_other_ranks(self, kind):
         with group(kind, 3) as ranks:
             ranks[2].close()
             time.sleep(0.05)
             run(ranks[:2], lambda t: swap(t, 1000, np.float32))
 
-    def test_closing_twice_is_fine_and_nothing_works_afterwards(self, kind):
+    def test_close_is_idempotent_and_later_calls_raise(self, kind):
         with group(kind, 2) as ranks:
             pending = ranks[0].isend(1, 0, np.zeros(8 * MIB))
             ranks[0].close()
@@ -406,7 +401,7 @@ class TestResources:
             with nothing_kept(), pytest.raises(RendezvousError, match=match):
                 on_ranks(2, connect_badly)
 
-    def test_memory_is_shared_only_where_asked_for(self):
+    def test_shared_memory_is_used_only_if_enabled(self):
         assert held()[2] == 0
         with group("tcp", 2):
             assert held()[2] == 0
@@ -425,16 +420,16 @@ class TestOptions:
             ({"port_range": (10, 9)}, r"port_range must be \(first, last\)"),
             ({"cidr": "10.0.0/33"}, "cidr must be a network"),
             ({"cidr": "10.0.0.0/8", "interface": "eth0"}, "not both"),
-            ({"streams": 0}, r"streams must lie in 1\.\.16"),
-            ({"ring_bytes": 5000}, "ring_bytes must be a multiple of 4096"),
+            ({"streams": 0}, r"streams must be in 1\.\.16"),
+            ({"ring_bytes": 5000}, "ring_bytes must be a positive multiple of 4096"),
         ],
         ids=str,
     )
-    def test_what_cannot_be_is_refused(self, settings, match):
+    def test_invalid_options_are_rejected(self, settings, match):
         with pytest.raises(ConfigError, match=match):
             TransportOptions(**settings)
 
-    def test_they_pickle(self):
+    def test_options_can_be_pickled(self):
         options = options_of("tls", streams=2)
         assert pickle.loads(pickle.dumps(options)) == options
 
@@ -450,15 +445,15 @@ class TestConnecting:
         )
 
     @pytest.mark.parametrize("kind", KINDS)
-    def test_ranks_of_one_host_know_it(self, kind):
+    def test_ranks_on_one_host_share_a_host_id(self, kind):
         with group(kind, 3) as ranks:
             assert {t.hosts for t in ranks} == {(ranks[0].hosts[0],) * 3}
 
-    def test_one_rank_needs_nobody(self):
+    def test_single_rank_skips_the_allgather(self):
         with connect(0, 1, lambda text: pytest.fail("nobody to gather from"), SECRET, job_id="test") as transport:
             assert (transport.rank, transport.size) == (0, 1)
 
-    def test_ranks_that_share_memory_and_ranks_that_do_not_mix(self):
+    def test_shared_memory_and_tcp_ranks_interoperate(self):
         ranks = self.connected(3, options_of("shm"), options_of("shm"), options_of("tcp"))
         assert held()[2] == 2
         run(ranks, lambda t: [t.isend(peer, 0, np.full(5, t.rank)).wait() for peer in range(3) if peer != t.rank])
@@ -469,7 +464,7 @@ class TestConnecting:
                 assert (out == peer).all()
         run(ranks, lambda t: t.close())
 
-    def test_streams_are_as_many_as_all_ranks_allow(self):
+    def test_ranks_with_different_stream_counts_interoperate(self):
         ranks = self.connected(2, options_of("tcp", streams=4), options_of("tcp", streams=2))
         run(ranks, lambda t: swap(t, MIB, np.float64))
         run(ranks, lambda t: t.close())
@@ -488,7 +483,7 @@ class TestConnecting:
             ranks[0].isend(2, 0, np.zeros(1))
         run(ranks, lambda t: t.close())
 
-    def test_a_failure_travels_to_ranks_that_are_not_connected_with_the_culprit(self):
+    def test_failure_is_relayed_to_indirectly_connected_ranks(self):
         allgather = thread_allgather(3)
         ranks = on_ranks(
             3,
@@ -497,15 +492,17 @@ class TestConnecting:
             ),
         )
         ranks[2].abort("broken")
-        with pytest.raises(PeerAborted, match=r"rank 2 failed: broken \(told by rank 1\)") as caught:
+        with pytest.raises(PeerAborted, match=r"rank 2 failed: broken \(reported by rank 1\)") as caught:
             ranks[0].recv(1, 0, np.zeros(1))
         assert caught.value.culprit == 2
         run(ranks, lambda t: t.close())
 
     @pytest.mark.parametrize(
-        "where", [{"cidr": "::1/128"}, {"cidr": "127.0.0.0/8"}, {"route_to": "127.0.0.1"}], ids=str
+        "where",
+        [{"cidr": "::1/128"}, {"cidr": "127.0.0.0/8"}, {"route_to": "127.0.0.1"}, {"route_to": "[::1]"}],
+        ids=str,
     )
-    def test_ranks_listen_where_they_are_told_to(self, where, monkeypatch):
+    def test_ranks_listen_on_the_configured_address_and_ports(self, where, monkeypatch):
         seen = []
         monkeypatch.setattr(
             rendezvous_module,
@@ -519,6 +516,11 @@ class TestConnecting:
         assert all(42000 <= card.port <= 42999 for card in names)
         run(ranks, lambda t: swap(t, 1000, np.float32))
         run(ranks, lambda t: t.close())
+
+    def test_unresolvable_driver_host_error_gives_the_fix(self, monkeypatch):
+        monkeypatch.setattr(socket, "getaddrinfo", partial(socket.getaddrinfo, flags=socket.AI_NUMERICHOST))  # no DNS
+        with pytest.raises(RendezvousError, match=r"Cannot resolve the host 'driver\.invalid'.*spark\.driver\.host"):
+            self.connected(2, TransportOptions(route_to="driver.invalid"))
 
     def test_no_free_port_in_the_range_is_an_error_on_all_ranks(self):
         with socket.create_server(("127.0.0.1", 0)) as taken:

@@ -1,6 +1,7 @@
-"""What tests/system/test_connect.py has a process of its own do: a client of Spark Connect trains, scores and saves.
+"""The Spark Connect client of tests/system/test_connect.py.
 
-python connecting.py FOLDER [MASTER]: writes FOLDER/found.json. A Connect server cannot live beside a classic session.
+`python connect_client.py FOLDER [MASTER]` writes FOLDER/results.json. It needs its own process, because a local Connect
+server cannot run next to a classic session.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from pyspark.sql import SparkSession
 import sparkdl
 from sparkdl import nn, optim, tuning
 from sparkdl.errors import SparkdlError
-from sparkdl.strategies import AllReduce, TreeAggregate
+from sparkdl.strategies import STRATEGIES, AllReduce, ModelParallel, ParameterServer
 from sparkdl.train import Callback
 
 DIGITS = Path(__file__).resolve().parents[2] / "data" / "digits"
@@ -45,14 +46,20 @@ NET = nn.Sequential((Double(), nn.Dense(32), nn.ReLU(), nn.Dense(10)))
 WIDE = nn.Sequential((nn.Dense(1024), nn.ReLU(), nn.Dense(1024), nn.ReLU(), nn.Dense(10)))  # 4.6 MB: an artifact
 
 
+def create_strategy(name: str) -> Any:
+    """Return the named strategy, in a deterministic configuration if it has one."""
+    return {"model_parallel": ModelParallel(2), "parameter_server": ParameterServer("bsp")}.get(name) or STRATEGIES[
+        name
+    ]()
+
+
 def train(data: Any, net: Any = NET, epochs: int = 2, **options: Any) -> sparkdl.TrainedModel:
-    """The same fit, wherever the data are."""
-    training = sparkdl.Training(epochs=epochs, batch_size=128, seed=3)
+    training = sparkdl.Training(epochs=epochs, batch_size=256, seed=3)
     return sparkdl.fit(data, net, SPEC, optimizer=optim.Adam(0.01), training=training, **options)
 
 
 def search(data: Any, **options: Any) -> tuning.Search:
-    """The same search, wherever the data are: two trials side by side."""
+    """Run a grid search with two trials."""
     training, space = sparkdl.Training(epochs=1, batch_size=128, seed=3), {"optimizer.lr": [0.001, 0.01]}
     return tuning.search(data, NET, SPEC, space, sampler=tuning.GridSearch(), training=training, **options)
 
@@ -87,7 +94,7 @@ class Fails(Callback):
 
 
 def message_of(act: Callable[[], Any]) -> str:
-    """What `act` raises, in words."""
+    """Return the type and message of the exception that `act` raises."""
     try:
         act()
     except (SparkdlError, RuntimeError) as e:
@@ -96,30 +103,31 @@ def message_of(act: Callable[[], Any]) -> str:
 
 
 def main(folder: Path, master: str = "local[2]") -> None:
-    """Does what a client does, and writes what came of it."""
+    """Train, score and save through Spark Connect, and write the results to `folder`."""
     logging.basicConfig(filename=folder / "client.log", level=logging.INFO)
     spark = SparkSession.builder.remote(master).getOrCreate()
     train_df, test_df = (spark.read.parquet(str(DIGITS / f"{part}.parquet")) for part in ("train", "test"))
-    found: dict[str, Any] = {}
-    modes = {"allreduce": (AllReduce(), []), "tree_aggregate": (TreeAggregate(), [LosesShards(spark, folder)])}
-    for name, (strategy, callbacks) in modes.items():
-        model = train(train_df, strategy=strategy, workers=2, callbacks=callbacks)
+    results: dict[str, Any] = {}
+    for name in STRATEGIES:
+        callbacks = [LosesShards(spark, folder)] if name == "tree_aggregate" else []
+        model = train(train_df, strategy=create_strategy(name), workers=2, callbacks=callbacks)
         np.save(folder / f"{name}.npy", model.params)
-        found[name] = model.history[-1]
+        results[name] = model.history["loss"]
+    model = train(train_df, epochs=6)
     scored = model.transform(test_df).select("label", "prediction", "probability").toPandas()
-    found["right"] = int((scored["label"] == scored["prediction"]).sum())
-    found["probability"] = [float(p.toArray().sum()) for p in scored["probability"][:5]]
-    found["evaluated"] = model.evaluate(test_df)
-    found["importance"] = len(model.importance(test_df, repeats=1, rows=50).columns)
+    results["right"] = int((scored["label"] == scored["prediction"]).sum())
+    results["probability"] = [float(p.toArray().sum()) for p in scored["probability"][:5]]
+    results["evaluated"] = model.evaluate(test_df)
+    results["importance"] = len(model.importance(test_df, repeats=1, rows=50).columns)
     wide = train(train_df, WIDE, epochs=1)  # the mode is chosen by itself
-    found["wide"] = wide.transform(test_df).filter("prediction = label").count()
+    results["wide"] = wide.transform(test_df).filter("prediction = label").count()
     wide.save(str(folder / "model"))
-    found["loaded"] = sparkdl.load(str(folder / "model")).evaluate(test_df)["accuracy"]
-    found["search"] = [record.score for record in search(train_df).records]
-    found["callback"] = message_of(lambda: train(train_df, callbacks=[Fails()]))
-    found["data"] = message_of(lambda: train(train_df.selectExpr("pixels", "null as label")))
-    found["slots"] = message_of(lambda: train(train_df, strategy=AllReduce(), workers=3))
-    (folder / "found.json").write_text(json.dumps(found))
+    results["loaded"] = sparkdl.load(str(folder / "model")).evaluate(test_df)["accuracy"]
+    results["search"] = [record.score for record in search(train_df).records]
+    results["callback"] = message_of(lambda: train(train_df, callbacks=[Fails()]))
+    results["data"] = message_of(lambda: train(train_df.selectExpr("pixels", "null as label")))
+    results["slots"] = message_of(lambda: train(train_df, strategy=AllReduce(), workers=3))
+    (folder / "results.json").write_text(json.dumps(results))
     spark.stop()
 
 

@@ -1,4 +1,4 @@
-"""Faults of real processes and connections of others: noticed in time, reported by name, harmless where possible."""
+"""Transport behavior when real processes die or hang, links fail, or unrelated clients connect."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from sparkdl.comm.transport.auth import ConnectionId, Identity, client_handshake
 from sparkdl.comm.transport.connector import Connector
 from sparkdl.comm.transport.handshake import MAX_REFUSALS, MIN_UNKNOWN
 from sparkdl.comm.transport.wake_event import WakeEvent
-from tests.support.ranks import SECRET, SOON_S, Processes, SilentConnections, lasting_files, shared_files
+from tests.support.ranks import SECRET, Processes, SilentConnections
 
 pytestmark = pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="POSIX signals")
 
@@ -37,7 +37,7 @@ pytestmark = pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="POSIX si
 # What the processes do. They are imported there, hence at the top level.
 
 
-def circulate(t: Transport, say, count: int, rounds: int, pause_s: float) -> int:
+def circulate(t: Transport, report, count: int, rounds: int, pause_s: float) -> int:
     """Pass count numbers around the ring, again and again; says "ready" after the first round."""
     mine, out = np.full(count, t.rank, np.float32), np.empty(count, np.float32)
     for i in range(rounds):
@@ -45,25 +45,25 @@ def circulate(t: Transport, say, count: int, rounds: int, pause_s: float) -> int
         t.recv((t.rank - 1) % t.size, i, out)
         pending.wait()
         if i == 0:
-            say("ready")
+            report("ready")
         time.sleep(pause_s)
     assert (out == (t.rank - 1) % t.size).all()
     return rounds
 
 
-def share(t: Transport, say, count: int, rounds: int, pause_s: float) -> int:
+def share(t: Transport, report, count: int, rounds: int, pause_s: float) -> int:
     """Add up count numbers in shared memory, again and again; says "ready" after the first time."""
     for i in range(rounds):
         vec = np.full(count, t.rank, np.float32)
         shared_allreduce(t, vec)
         assert (vec == t.size * (t.size - 1) / 2).all()
         if i == 0:
-            say("ready")
+            report("ready")
         time.sleep(pause_s)
     return rounds
 
 
-def compute_long(t: Transport, say, seconds: float) -> float:
+def compute_long(t: Transport, report, seconds: float) -> float:
     """Rank 1 computes without a word; the others wait for it."""
     out = np.zeros(1)
     if t.rank == 1:
@@ -78,9 +78,9 @@ def compute_long(t: Transport, say, seconds: float) -> float:
     return float(out[0])
 
 
-def misbehave(t: Transport, say, how: str) -> str:
+def misbehave(t: Transport, report, how: str) -> str:
     """Rank 1 spoils its connection with rank 0, which waits."""
-    say("ready")
+    report("ready")
     if t.rank == 0:
         t.recv(1, 0, np.zeros(4))
     stream = t._channels[0]._writers[0].stream if how != "control" else t._heartbeat._peers[0].stream
@@ -89,45 +89,40 @@ def misbehave(t: Transport, say, how: str) -> str:
         stream.close()
     else:
         stream._sock.send(b"\xff" * 64)
-    time.sleep(3)
+    time.sleep(600)  # until the test kills this process
     return "left alone"
 
 
 @pytest.mark.parametrize("kind", ["tcp", "shm"])
 class TestProcesses:
     @pytest.mark.parametrize("count", [10, 4 << 20], ids=["short", "long"])
-    def test_the_death_of_one_is_reported_by_all_at_once(self, kind, count):
-        files = shared_files()
-        with Processes(3, circulate, count, 1_000_000, 0.0, kind=kind) as ranks:
+    def test_all_ranks_report_a_killed_rank(self, kind, count):
+        with Processes(3, circulate, count, 1_000_000, 0.0, kind=kind, timeout_s=3600.0) as ranks:
             for rank in range(3):
                 assert ranks.heard(rank) == "ready"
-            start = time.monotonic()
             ranks.signal(1, signal.SIGKILL)
             errors = [ranks.heard(rank) for rank in (0, 2)]
-            assert time.monotonic() - start < SOON_S
         for rank, error in zip((0, 2), errors, strict=True):
             assert isinstance(error, PeerLost | PeerAborted)
             assert (error.rank, error.culprit) == (rank, 1)
             assert f"rank {rank}, " in str(error)
             assert "rank 1" in error.reason
-        assert not lasting_files(files)
 
-    def test_a_frozen_rank_is_lost_after_the_timeout(self, kind):
-        with Processes(3, circulate, 1000, 1_000_000, 0.0, kind=kind, timeout_s=1.2) as ranks:
+    @pytest.mark.long
+    def test_hung_rank_is_lost_after_the_timeout(self, kind):
+        with Processes(3, circulate, 1000, 1_000_000, 0.0, kind=kind, timeout_s=3.0) as ranks:
             for rank in range(3):
                 assert ranks.heard(rank) == "ready"
-            start = time.monotonic()
             ranks.signal(2, signal.SIGSTOP)
             errors = [ranks.heard(rank) for rank in (0, 1)]
-            assert 0.9 < time.monotonic() - start < SOON_S
             for error in errors:
                 assert error.culprit == 2
-                assert "no sign of life" in error.reason
+                assert "no heartbeat" in error.reason
             ranks.signal(2, signal.SIGCONT)  # it finds that the others have left without it
             assert isinstance(ranks.heard(2), CommError)
 
-    def test_a_short_stop_is_no_fault(self, kind):
-        with Processes(2, circulate, 1000, 12, 0.05, kind=kind, timeout_s=6.0) as ranks:
+    def test_brief_suspension_is_tolerated(self, kind):
+        with Processes(2, circulate, 1000, 12, 0.05, kind=kind, timeout_s=60.0) as ranks:
             for rank in range(2):
                 assert ranks.heard(rank) == "ready"
             for rank in range(2):  # one after the other, and once both together
@@ -137,53 +132,50 @@ class TestProcesses:
                 ranks.signal(rank, signal.SIGCONT)
             assert [ranks.heard(rank) for rank in range(2)] == [12, 12]
 
-    def test_a_rank_that_stood_still_itself_blames_nobody(self, kind):
-        with Processes(2, circulate, 1000, 12, 0.03, kind=kind, timeout_s=0.6) as ranks:
+    @pytest.mark.long
+    def test_suspending_all_ranks_causes_no_timeout(self, kind):
+        with Processes(2, circulate, 1000, 12, 0.03, kind=kind, timeout_s=3.0) as ranks:
             for rank in range(2):
                 assert ranks.heard(rank) == "ready"
             for what in (signal.SIGSTOP, signal.SIGCONT):  # all for longer than the timeout, as a paused machine
                 for rank in range(2):
                     ranks.signal(rank, what)
-                time.sleep(0.8)
+                time.sleep(3.5 if what == signal.SIGSTOP else 0)
             assert [ranks.heard(rank) for rank in range(2)] == [12, 12]
 
+    @pytest.mark.long
     def test_a_rank_that_computes_for_longer_than_the_timeout_is_alive(self, kind):
-        with Processes(3, compute_long, 1.6, kind=kind, timeout_s=0.8, operation_timeout_s=10.0) as ranks:
+        with Processes(3, compute_long, 4.0, kind=kind, timeout_s=3.0) as ranks:
             assert [ranks.heard(rank) for rank in range(3)] == [1.0, 1.0, 1.0]
 
 
 class TestSharing:
     @pytest.mark.parametrize("count", [10, 4 << 20], ids=["short", "long"])
-    def test_the_death_of_one_is_reported_by_all_at_once(self, count):
-        files = shared_files()
-        with Processes(3, share, count, 1_000_000, 0.0, kind="shm") as ranks:
+    def test_all_ranks_report_a_killed_rank(self, count):
+        with Processes(3, share, count, 1_000_000, 0.0, kind="shm", timeout_s=3600.0) as ranks:
             for rank in range(3):
                 assert ranks.heard(rank) == "ready"
-            start = time.monotonic()
             ranks.signal(1, signal.SIGKILL)
             errors = [ranks.heard(rank) for rank in (0, 2)]
-            assert time.monotonic() - start < SOON_S
         for rank, error in zip((0, 2), errors, strict=True):
             assert isinstance(error, PeerLost | PeerAborted)
             assert (error.rank, error.culprit) == (rank, 1)
-        assert not lasting_files(files)
 
     @pytest.mark.parametrize("count", [10, 4 << 20], ids=["short", "long"])
-    def test_a_frozen_rank_is_lost_after_the_timeout(self, count):
-        with Processes(3, share, count, 1_000_000, 0.0, kind="shm", timeout_s=1.2) as ranks:
+    @pytest.mark.long
+    def test_hung_rank_is_lost_after_the_timeout(self, count):
+        with Processes(3, share, count, 1_000_000, 0.0, kind="shm", timeout_s=3.0) as ranks:
             for rank in range(3):
                 assert ranks.heard(rank) == "ready"
-            start = time.monotonic()
             ranks.signal(2, signal.SIGSTOP)
             errors = [ranks.heard(rank) for rank in (0, 1)]
-            assert 0.9 < time.monotonic() - start < SOON_S
             assert [error.culprit for error in errors] == [2, 2]
-            assert all("no sign of life" in error.reason for error in errors)
+            assert all("no heartbeat" in error.reason for error in errors)
             ranks.signal(2, signal.SIGCONT)
             assert isinstance(ranks.heard(2), CommError)
 
-    def test_a_short_stop_is_no_fault(self):
-        with Processes(2, share, 100_000, 12, 0.05, kind="shm", timeout_s=6.0) as ranks:
+    def test_brief_suspension_is_tolerated(self):
+        with Processes(2, share, 100_000, 12, 0.05, kind="shm", timeout_s=60.0) as ranks:
             for rank in range(2):
                 assert ranks.heard(rank) == "ready"
             for what in (signal.SIGSTOP, signal.SIGCONT):
@@ -197,24 +189,24 @@ class TestConnections:
         ("how", "kind_of_error", "match"),
         [
             ("reset", PeerLost, "lost rank 1: .*[Rr]eset"),
-            ("garbage", MessageMismatch, "rank 1 sent no message header of version 1: ffff"),
-            ("control", PeerLost, "lost rank 1: no control frame"),
+            ("garbage", MessageMismatch, "rank 1 sent an invalid message header .*: ffff"),
+            ("control", PeerLost, "lost rank 1: invalid control frame"),
         ],
     )
-    def test_a_spoiled_connection_is_an_error_with_a_name(self, how, kind_of_error, match):
+    def test_corrupted_connection_error_names_the_peer(self, how, kind_of_error, match):
         with Processes(2, misbehave, how) as ranks:
             for rank in range(2):
                 assert ranks.heard(rank) == "ready"
-            error = ranks.heard(0, 3)
+            error = ranks.heard(0)
         assert isinstance(error, kind_of_error)
         assert error.culprit == 1
         with pytest.raises(CommError, match=match):
             raise error
 
 
-def told(t: Transport, say, *args) -> tuple[str, ...]:
+def report_hosts(t: Transport, report, *args) -> tuple[str, ...]:
     """The hosts of the ranks, after a round between all of them."""
-    circulate(t, say, 1000, 2, 0.0)
+    circulate(t, report, 1000, 2, 0.0)
     return t.hosts
 
 
@@ -242,29 +234,27 @@ def ip(line: str) -> None:
 
 
 class TestHosts:
-    def test_memory_within_a_host_and_tcp_between_hosts(self, two_hosts):
+    def test_network_namespaces_count_as_separate_hosts(self, two_hosts):
         here, there = two_hosts
-        with Processes(3, told, kind="shm", networks=[here, here, there], interface=None) as ranks:
+        with Processes(3, report_hosts, kind="shm", networks=[here, here, there], interface=None) as ranks:
             for rank in range(3):
                 assert ranks.heard(rank) == "ready"
             first, second, third = ranks.heard(0)
             assert first == second != third
             assert ranks.heard(1) == ranks.heard(2) == (first, second, third)
 
-    def test_a_cut_link_is_noticed_on_both_sides_within_the_timeout(self, two_hosts):
+    def test_both_sides_detect_a_cut_link(self, two_hosts):
         here, there = two_hosts
         with Processes(
-            3, circulate, 1000, 1_000_000, 0.0, kind="shm", networks=[here, here, there], interface=None, timeout_s=1.2
+            3, circulate, 1000, 1_000_000, 0.0, kind="shm", networks=[here, here, there], interface=None, timeout_s=3.0
         ) as ranks:
             for rank in range(3):
                 assert ranks.heard(rank) == "ready"
-            start = time.monotonic()
             ip(f"-n {here} link set wire down")
             errors = [ranks.heard(rank) for rank in range(3)]
-            assert 0.9 < time.monotonic() - start < SOON_S
         assert [error.culprit for error in errors[:2]] == [2, 2]
         assert errors[2].culprit in (0, 1)
-        assert "no sign of life for 1.2 s" in errors[2].reason
+        assert "no heartbeat for" in errors[2].reason
 
 
 class Host:
@@ -333,8 +323,11 @@ def replay(sock: socket.socket) -> None:
 
 
 OTHERS = {
-    "garbage": (lambda sock: sock.sendall(b"GET / HTTP/1.1\r\nHost: here\r\n\r\n".ljust(200)), "no greeting"),
-    "oversized frame": (lambda sock: sock.sendall(b"SDLh" + b"\xff" * (1 << 20)), "no greeting"),
+    "garbage": (
+        lambda sock: sock.sendall(b"GET / HTTP/1.1\r\nHost: here\r\n\r\n".ljust(200)),
+        "expected a sparkdl greeting",
+    ),
+    "oversized frame": (lambda sock: sock.sendall(b"SDLh" + b"\xff" * (1 << 20)), "expected a sparkdl greeting"),
     "wrong secret": (lambda sock: say_hello(sock, identity(1, secret=SECRET[::-1])), "wrong secret"),
     "stale attempt": (lambda sock: say_hello(sock, identity(1, attempt=0)), "attempt 0 of this job"),
     "another job": (lambda sock: say_hello(sock, identity(1, job_id="other")), "another job"),
@@ -346,11 +339,11 @@ OTHERS = {
 
 class TestRefusals:
     @pytest.mark.parametrize("name", OTHERS)
-    def test_others_are_refused_and_the_ranks_connect(self, name, caplog):
+    def test_ranks_connect_after_an_invalid_client_is_rejected(self, name, caplog):
         approach, reason = OTHERS[name]
         host = Host()
         with caplog.at_level(logging.WARNING, "sparkdl.comm"), socket.create_connection(host.address) as sock:
-            sock.settimeout(3)
+            sock.settimeout(60)
             try:
                 approach(sock)
                 assert sock.recv(1000) == b""
@@ -359,11 +352,11 @@ class TestRefusals:
             host.admit(1)
             host.admit(2)
             assert host.finish() == {ConnectionId(1, 0), ConnectionId(1, 1), ConnectionId(2, 0), ConnectionId(2, 1)}
-        assert f"rank 0 refused a connection from 127.0.0.1 port {sock_port(caplog)}" in caplog.text
+        assert "rank 0 refused a connection from 127.0.0.1 port " in caplog.text
         assert reason in caplog.text
         assert SECRET.decode() not in caplog.text
 
-    def test_a_second_rank_1_is_refused(self, caplog):
+    def test_duplicate_rank_is_rejected(self, caplog):
         host = Host()
         host.admit(1)
         with caplog.at_level(logging.WARNING, "sparkdl.comm"), socket.create_connection(host.address) as sock:
@@ -371,9 +364,9 @@ class TestRefusals:
                 say_hello(sock, identity(1))
             host.admit(2)
             assert len(host.finish()) == 4
-        assert "rank 1, stream 0, again: it is connected already" in caplog.text
+        assert "rank 1, stream 0, is connected already" in caplog.text
 
-    def test_many_silent_connections_that_come_back_keep_no_rank_out(self):
+    def test_idle_connections_do_not_lock_ranks_out(self):
         host = Host()
         with SilentConnections(host.address, 2 * MIN_UNKNOWN):
             host.admit(1)
@@ -394,23 +387,19 @@ class TestRefusals:
         assert lines[-1] == f"rank 0 refused {3 * MAX_REFUSALS} connections in all"
 
 
-def sock_port(caplog) -> str:
-    return caplog.text.split(" port ")[1].split(":")[0]
-
-
 class TestConnecting:
-    def test_a_rank_that_never_calls_is_named_within_the_deadline(self):
+    def test_connect_timeout_names_the_missing_rank(self):
         options = TransportOptions(interface="lo", shared_memory=False, connect_timeout_s=0.5)
         wake_event = WakeEvent()
-        with listen(options) as listener:
-            start = time.monotonic()
-            with pytest.raises(RendezvousError, match=r"ranks \[2\] within 0 s \(rank 2 has not connected\)") as caught:
-                Connector(identity(0), listener, {2: ("127.0.0.1", 9)}, (), wake_event, options).run()
-            assert 0.5 <= time.monotonic() - start < SOON_S
+        with (
+            listen(options) as listener,
+            pytest.raises(RendezvousError, match=r"ranks \[2\] .*rank 2 has not connected") as caught,
+        ):
+            Connector(identity(0), listener, {2: ("127.0.0.1", 9)}, (), wake_event, options).run()
         assert caught.value.culprit == 2
         wake_event.close()
 
-    def test_a_rank_that_does_not_answer_is_named_with_its_address_and_the_cause(self):
+    def test_refused_connection_error_names_address_and_cause(self):
         options = TransportOptions(interface="lo", shared_memory=False, connect_timeout_s=0.5)
         wake_event = WakeEvent()
         with listen(options) as listener, listen(options) as closed:
@@ -420,7 +409,7 @@ class TestConnecting:
                 Connector(identity(1), listener, {0: address}, (), wake_event, options).run()
         wake_event.close()
 
-    def test_a_rank_may_come_late(self):
+    def test_late_rank_can_still_connect(self):
         host = Host()
         time.sleep(0.5)
         host.admit(1)

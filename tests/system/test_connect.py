@@ -1,4 +1,4 @@
-"""A client of Spark Connect trains as a classic session does, and as threads do. See `connecting`."""
+"""Training and scoring over Spark Connect. The client is tests/support/connect_client.py."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tests.support import connect_client as connecting
+from sparkdl.strategies import STRATEGIES
+from tests.support import connect_client
 from tests.support.spark_processes import environment
 
 pytestmark = [pytest.mark.long, pytest.mark.versions]
@@ -21,54 +22,58 @@ ROWS = 359  # of the test set
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """What `connecting` leaves. Its shell knows nothing of the environment's Python, which the workers must run."""
+    """Run the client and return its output folder. The PATH lacks this Python, so sparkdl must configure it."""
     pytest.importorskip("grpc")
-    found = tmp_path_factory.mktemp("connect")
-    env = environment(PATH="/usr/bin:/bin", SPARK_LOCAL_DIRS=str(found), USER="client")
+    output = tmp_path_factory.mktemp("connect")
+    env = environment(PATH="/usr/bin:/bin", SPARK_LOCAL_DIRS=str(output), USER="client")
     del env["PYSPARK_PYTHON"]
-    command = [sys.executable, connecting.__file__, str(found)]
+    command = [sys.executable, connect_client.__file__, str(output)]
     done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=800)
     assert done.returncode == 0, done.stderr[-5000:]
-    return found
+    return output
 
 
 @pytest.fixture(scope="module")
-def found(folder: Path) -> dict[str, Any]:
-    return json.loads((folder / "found.json").read_text())
+def results(folder: Path) -> dict[str, Any]:
+    return json.loads((folder / "results.json").read_text())
 
 
-def test_every_mode_gives_the_weights_that_threads_give(folder: Path, found: dict[str, Any]) -> None:
-    near = connecting.train(str(connecting.DIGITS / "train.parquet"), workers=1)
-    for mode in ("allreduce", "tree_aggregate"):
-        np.testing.assert_allclose(np.load(folder / f"{mode}.npy"), near.params, rtol=1e-2, atol=1e-4)
-        assert found[mode]["val_accuracy"] == pytest.approx(near.history[-1]["val_accuracy"])
+@pytest.mark.parametrize("name", sorted(set(STRATEGIES) - {"hogwild"}))
+def test_deterministic_strategy_matches_threads_bitwise(folder: Path, name: str) -> None:
+    strategy = connect_client.create_strategy(name)
+    expected = connect_client.train(str(connect_client.DIGITS / "train.parquet"), strategy=strategy, workers=2)
+    np.testing.assert_array_equal(np.load(folder / f"{name}.npy"), expected.params)
 
 
-def test_scoring_and_evaluation_agree(found: dict[str, Any]) -> None:
-    assert found["right"] / ROWS == pytest.approx(found["evaluated"]["accuracy"])
-    assert found["right"] > 0.8 * ROWS
-    assert found["probability"] == pytest.approx([1.0] * 5, abs=1e-5)
-    assert found["importance"] == 64
+def test_hogwild_reduces_the_loss(results: dict[str, Any]) -> None:
+    first, second = results["hogwild"]
+    assert second < 0.8 * first
 
 
-def test_a_network_too_large_to_travel_with_the_code(folder: Path, found: dict[str, Any]) -> None:
-    """It takes another way to the workers, and is saved on the client's disk."""
+def test_scoring_and_evaluation_agree(results: dict[str, Any]) -> None:
+    assert results["right"] / ROWS == pytest.approx(results["evaluated"]["accuracy"])
+    assert results["right"] > 0.8 * ROWS
+    assert results["probability"] == pytest.approx([1.0] * 5, abs=1e-5)
+    assert results["importance"] == 64
+
+
+def test_large_network_is_sent_as_an_artifact(folder: Path, results: dict[str, Any]) -> None:
     assert (folder / "model" / "weights.safetensors").stat().st_size > 4 << 20
-    assert found["loaded"] == pytest.approx(found["wide"] / ROWS)
+    assert results["loaded"] == pytest.approx(results["wide"] / ROWS)
 
 
-def test_trials_of_a_search_are_tasks(found: dict[str, Any]) -> None:
-    near = connecting.search(str(connecting.DIGITS / "train.parquet"), slots=1)
-    assert found["search"] == pytest.approx([record.score for record in near.records], rel=1e-3)
+def test_search_scores_match_threads(results: dict[str, Any]) -> None:
+    near = connect_client.search(str(connect_client.DIGITS / "train.parquet"), slots=1)
+    assert results["search"] == pytest.approx([record.score for record in near.records], rel=1e-6)
 
 
-def test_failures_are_one_clear_error(found: dict[str, Any]) -> None:
-    assert found["callback"] == "RuntimeError: the callback has failed"
-    assert found["data"].startswith("DataError: column 'label' holds nothing but nulls. ")
-    assert found["slots"].startswith("ConfigError: 3 workers that train together need as many task slots at once")
+def test_failures_are_one_clear_error(results: dict[str, Any]) -> None:
+    assert results["callback"] == "RuntimeError: the callback has failed"
+    assert results["data"].startswith("DataError: column 'label' holds nothing but nulls. ")
+    assert results["slots"].startswith("ConfigError: Training on 3 workers requires that many task slots at once")
 
 
-@pytest.mark.usefixtures("found")
-def test_lost_shards_are_written_anew(folder: Path) -> None:
-    """They were lost in the fit by tree aggregation, whose weights are those of the others."""
+@pytest.mark.usefixtures("results")
+def test_lost_shards_are_rebuilt(folder: Path) -> None:
+    """The client deletes the shards during its fit by tree aggregation."""
     assert "rewriting all of them" in (folder / "client.log").read_text()

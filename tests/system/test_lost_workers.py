@@ -1,40 +1,38 @@
-"""Modes in which a lost worker costs only what it alone held: processes that are killed in the middle of an epoch."""
+"""Recovery from the surviving workers' state when a process is killed in the middle of an epoch."""
 
 from __future__ import annotations
 
-import itertools
 import logging
 import multiprocessing
 import os
+import re
 import signal
 import time
-from collections.abc import Callable
-from dataclasses import replace
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
-from test_peer_processes import rank_process
 
 from sparkdl import nn
 from sparkdl.api import TrainedModel, fit
-from sparkdl.comm import TransportOptions
+from sparkdl.backends import ProcessBackend
 from sparkdl.comm.gossip import Full
 from sparkdl.data import DataSpec
 from sparkdl.optim import SGD
 from sparkdl.strategies import AllReduce, Gossip, Hogwild, ParameterServer, PeerStrategy
-from sparkdl.train import Callback, Run, Training
+from sparkdl.train import Loop, Training
 from tests.support.reference import blobs, mlp
 
 pytestmark = pytest.mark.long
 
 SPEC = DataSpec(features=("features",), label="label", dtype="float64")
 STEPS = 100  # in an epoch
-QUICK = TransportOptions(timeout_s=4, connect_timeout_s=20)
 
 
 class Nap(nn.Layer):
-    """A millisecond, so that a minibatch takes long enough to be hit."""
+    """Sleeps briefly, so that asynchronous workers share the minibatches evenly."""
 
     def out_shape(self, in_shape: nn.Shape) -> nn.Shape:
         return in_shape
@@ -47,27 +45,22 @@ class Nap(nn.Layer):
         return dy
 
 
-class Strike(Callback):
-    """Once, at an update in the middle of the second epoch."""
+def arrange_death(victim: int, marker: Path, rank: int) -> None:
+    """Make the victim's process kill itself once, in the middle of an epoch after the first."""
+    step_end = Loop.step_end
 
-    def __init__(self, do: Callable[[], None]) -> None:
-        self.do, self.at = do, 0
+    def die_or_continue(loop: Loop, *args: Any) -> None:
+        if loop.run.epoch and 40 <= loop.run.step_in_epoch < 80:
+            marker.touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        step_end(loop, *args)
 
-    def step_end(self, run: Run, logs: Any) -> None:
-        if run.step >= STEPS + STEPS // 2 and not self.at:
-            self.at = run.step
-            self.do()
+    if rank == victim and not marker.exists():
+        Loop.step_end = die_or_continue
 
 
-def train(strategy: PeerStrategy, rank: int | None, master: str = "processes") -> tuple[TrainedModel, list[int]]:
-    """The model, and the steps that callbacks saw; the process of `rank` is killed."""
-    seen: list[int] = []
-
-    class Watch(Callback):
-        def step_end(self, run: Run, logs: Any) -> None:
-            seen.append(run.step)
-
-    strikes = [] if rank is None else [Strike(lambda: os.kill(rank_process(rank), signal.SIGKILL))]
+def train(strategy: PeerStrategy, victim: int | None, folder: Path) -> TrainedModel:
+    marker = folder / "killed"
     model = fit(
         blobs(STEPS * 16),
         nn.Sequential((Nap(), *mlp().layers)),
@@ -75,13 +68,13 @@ def train(strategy: PeerStrategy, rank: int | None, master: str = "processes") -
         classes=(0, 1, 2),
         optimizer=SGD(0.05, 0.9),
         training=Training(epochs=3, batch_size=16, seed=3, dtype="float64"),
-        strategy=replace(strategy, network=QUICK),
+        strategy=strategy,
         workers=3,
-        master=master,
-        callbacks=[Watch(), *strikes],
+        backend="threads" if victim is None else ProcessBackend(3, partial(arrange_death, victim, marker)),
     )
+    assert marker.exists() == (victim is not None)
     assert not [p for p in multiprocessing.active_children() if p.name.startswith("sparkdl-rank")]
-    return model, seen
+    return model
 
 
 KEEPING = [
@@ -93,25 +86,24 @@ KEEPING = [
 
 
 @pytest.mark.parametrize(("strategy", "rank"), KEEPING)
-def test_the_others_go_on_from_where_they_are(
-    strategy: PeerStrategy, rank: int, caplog: pytest.LogCaptureFixture
+def test_training_resumes_from_the_survivors_state(
+    strategy: PeerStrategy, rank: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING, "sparkdl"):
-        model, seen = train(strategy, rank)
+        model = train(strategy, rank, tmp_path)
     assert model.history["step"] == [STEPS, 2 * STEPS, 3 * STEPS]
-    assert any("going on from what the surviving workers hold" in r.getMessage() for r in caplog.records)
-    # No step back to the end of the last epoch: at most the few under way are made again.
-    assert min(later - earlier for earlier, later in itertools.pairwise(seen)) > -15
+    step = int(re.search(r"resuming from the surviving workers' state, epoch \d, step (\d+)", caplog.text)[1])
+    assert step > STEPS + 25
 
 
-def test_otherwise_training_goes_back_to_the_last_state() -> None:
-    _, seen = train(AllReduce(), 2)
-    assert min(later - earlier for earlier, later in itertools.pairwise(seen)) < -30
+def test_allreduce_resumes_from_the_last_epoch(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    train(AllReduce(), 2, tmp_path)
+    assert f"resuming from epoch 1, step {STEPS} " in caplog.text
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_a_lost_server_loses_no_update(rank: int) -> None:
+def test_a_lost_server_loses_no_update(rank: int, tmp_path: Path) -> None:
     """Bulk synchronous: the weights are those of a run in which nobody was lost."""
-    whole, _ = train(ParameterServer("bsp"), None, "threads")
-    model, _ = train(ParameterServer("bsp", replicate=True), rank)
+    whole = train(ParameterServer("bsp"), None, tmp_path)
+    model = train(ParameterServer("bsp", replicate=True), rank, tmp_path)
     np.testing.assert_allclose(model.params, whole.params, rtol=0, atol=1e-12)

@@ -1,4 +1,4 @@
-"""The relaxed modes on real Spark, with the bits of threads; fewer workers where executors stay away."""
+"""The other peer strategies on local Spark, and training with fewer workers after an executor is lost."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ from sparkdl.strategies import (
 )
 from sparkdl.strategies import peer as peers_module
 from sparkdl.train import Callback, Run
+from sparkdl.versions import create_dataframe
 from tests.catalogue import FREE, RELAXED, STRATEGIES, StrategyCase
 from tests.support.reference import blobs
 
@@ -39,12 +40,12 @@ MODES = [c for c in (*STRATEGIES, *RELAXED) if isinstance(c.strategy, ELSEWHERE)
 
 @pytest.fixture(scope="module")
 def df(spark: SparkSession) -> DataFrame:
-    return spark.createDataFrame(blobs(80)).repartition(3)
+    return create_dataframe(spark, blobs(80)).repartition(3)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("case", [pytest.param(c, id=c.id) for c in MODES])
-def test_the_bits_are_those_of_threads(case: StrategyCase, df: DataFrame) -> None:
+def test_spark_matches_threads_bitwise(case: StrategyCase, df: DataFrame) -> None:
     here = train(blobs(80), strategy=case.strategy)
     there = train(df, strategy=case.strategy)
     assert np.array_equal(here.params, there.params)
@@ -53,13 +54,13 @@ def test_the_bits_are_those_of_threads(case: StrategyCase, df: DataFrame) -> Non
 
 @pytest.mark.long
 @pytest.mark.parametrize("case", [pytest.param(c, id=c.id) for c in FREE])
-def test_workers_that_do_not_wait(case: StrategyCase, df: DataFrame) -> None:
+def test_asynchronous_strategies_reduce_the_loss(case: StrategyCase, df: DataFrame) -> None:
     model = train(df, strategy=case.strategy, optimizer=Adam(0.02), training={"epochs": 6})
     assert model.history["step"] == [4 * e for e in range(1, 7)]
     assert model.history["loss"][-1] < model.history["loss"][0]
 
 
-def test_stages_that_the_memory_asks_for(df: DataFrame) -> None:
+def test_automatic_pipeline_depth_follows_the_memory_limit(df: DataFrame) -> None:
     """The rows are read again, for the workers of the first stage alone; the model is that of a given number."""
     auto, given = (train(df, strategy=ModelParallel(n, memory_gb=2.2e-6)) for n in ("auto", 2))
     assert np.array_equal(auto.params, given.params)
@@ -99,7 +100,7 @@ def test_a_worker_that_dies_is_replaced(
         model = train(df, net, strategy=strategy, optimizer=Adam(0.02), training={"epochs": 6})
     assert model.history["step"] == [4 * e for e in range(1, 7)]
     assert model.history["loss"][-1] < model.history["loss"][0]
-    assert kept == any("what the surviving workers hold" in r.getMessage() for r in caplog.records)
+    assert kept == any("the surviving workers' state" in r.getMessage() for r in caplog.records)
 
 
 def plain(layer: nn.Layer) -> nn.Sequential:
@@ -109,7 +110,7 @@ def plain(layer: nn.Layer) -> nn.Sequential:
 
 @pytest.mark.long
 @pytest.mark.parametrize("min_workers", [0, 1])
-def test_executors_that_stay_away(
+def test_min_workers_decides_whether_a_fit_continues_on_fewer_slots(
     min_workers: int, df: DataFrame, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """After the loss one slot is left: where that may do, the rows go to one worker, and the result is the same."""
@@ -125,7 +126,7 @@ def test_executors_that_stay_away(
         return
     with caplog.at_level(logging.WARNING, "sparkdl"):
         model = train(df, net, strategy=strategy, **given)
-    assert any("going on with 1 workers instead of 2" in r.getMessage() for r in caplog.records)
+    assert any("continuing with 1 workers instead of 2" in r.getMessage() for r in caplog.records)
     alone = train(blobs(80), plain(Saboteur()), 1, **given)
     np.testing.assert_allclose(model.params, alone.params, rtol=0, atol=1e-12)
 
@@ -140,7 +141,7 @@ class Count(Callback):
 
 
 @pytest.mark.long
-def test_virtual_workers_outlast_a_lost_executor_to_the_same_bits(
+def test_virtual_workers_keep_weights_identical_when_the_worker_count_changes(
     df: DataFrame, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Threads, Spark jobs, and a barrier stage of two workers, of which one is away for an epoch."""
@@ -153,6 +154,6 @@ def test_virtual_workers_outlast_a_lost_executor_to_the_same_bits(
     net, strategy = net_with(Saboteur("SIGKILL", 11, str(mark))), AllReduce(network=QUICK, min_workers=1)
     with caplog.at_level(logging.WARNING, "sparkdl"):
         model = train(df, net, strategy=strategy, callbacks=[count], **given)
-    said = [r.getMessage() for r in caplog.records if r.getMessage().startswith("going on with")]
-    assert said == ["going on with 1 workers instead of 2", "going on with 2 workers instead of 1"]
+    said = [r.getMessage() for r in caplog.records if r.getMessage().startswith("continuing with")]
+    assert said == ["continuing with 1 workers instead of 2", "continuing with 2 workers instead of 1"]
     assert_same(model, alone)

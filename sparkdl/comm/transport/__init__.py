@@ -1,4 +1,4 @@
-"""Transports: one contract, implemented between threads, over TCP and in shared memory."""
+"""Point-to-point transports between threads, over TCP and through shared memory."""
 
 from __future__ import annotations
 

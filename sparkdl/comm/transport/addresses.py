@@ -1,4 +1,4 @@
-"""Chooses the address on which a rank listens. Host names are not used: many hosts resolve their own to 127.0.1.1."""
+"""Choose the address on which a rank listens. The host name is not used, as it often resolves to 127.0.1.1."""
 
 from __future__ import annotations
 
@@ -32,35 +32,43 @@ class _ResolveError(AddressError, socket.gaierror):
 
 
 def family(address: str) -> socket.AddressFamily:
-    """Returns the address family of a numeric address."""
+    """Return the socket address family of a numeric IP address."""
     return socket.AF_INET6 if ":" in address else socket.AF_INET
 
 
 def local_address(options: TransportOptions) -> str:
-    """Returns the address of `interface`, or in `cidr`, or on the route to `route_to`; else of the first interface.
+    """Return the local IP address selected by `interface`, `cidr` or `route_to`, in that order.
 
-    Loopback is the last choice. Errors: ConfigError where this host lacks the interface or network.
+    Without any of them, use the first routable address, or loopback if there is none.
+
+    Raises:
+        ConfigError: If this host has no such interface or network.
+        AddressError: If `route_to` cannot be resolved or reached.
     """
-    found = list(interfaces())
+    addresses = list(interfaces())
     if options.interface is not None:
-        chosen = [address for name, address in found if name == options.interface]
+        chosen = [address for name, address in addresses if name == options.interface]
         if not chosen:
-            raise ConfigError(f"interface={options.interface!r} has no address on this host; it has {_listed(found)}")
+            raise ConfigError(
+                f"interface={options.interface!r} has no address on this host; it has {_format_interfaces(addresses)}"
+            )
         return str(chosen[0])
     if options.cidr is not None:
         network = ipaddress.ip_network(options.cidr, strict=False)
-        chosen = [address for _, address in found if address in network]
+        chosen = [address for _, address in addresses if address in network]
         if not chosen:
-            raise ConfigError(f"no address of this host lies in cidr={options.cidr!r}; it has {_listed(found)}")
+            raise ConfigError(
+                f"no address of this host is in cidr={options.cidr!r}; it has {_format_interfaces(addresses)}"
+            )
         return str(chosen[0])
     if options.route_to is not None:
-        return _toward(options.route_to)
-    usable = [address for _, address in found if not address.is_loopback and not address.is_link_local]
+        return _find_source_address(options.route_to)
+    usable = [address for _, address in addresses if not address.is_loopback and not address.is_link_local]
     return str(usable[0]) if usable else "127.0.0.1"
 
 
 def listen(options: TransportOptions) -> socket.socket:
-    """Returns a listening, non-blocking socket on this rank's address, on a free port or one of port_range."""
+    """Open a non-blocking listening socket on the local address, on a free port within `port_range` if set."""
     address = local_address(options)
     first, last = options.port_range or (0, 0)
     ports = random.sample(range(first, last + 1), last + 1 - first)  # many ranks of one host rarely try the same one
@@ -81,7 +89,7 @@ def listen(options: TransportOptions) -> socket.socket:
 
 
 def interfaces() -> Iterator[tuple[str, Address]]:
-    """Yields (interface, address) of this host, IPv4 first, in the kernel's order. (Linux; elsewhere none.)"""
+    """Yield this host's (interface name, address) pairs, IPv4 first. Yields nothing outside Linux."""
     if not Path("/proc/net").exists():
         return
     answer = array.array("B", bytes(IFREQ_BYTES * MAX_INTERFACES))
@@ -97,8 +105,8 @@ def interfaces() -> Iterator[tuple[str, Address]]:
             yield name, ipaddress.IPv6Address(bytes.fromhex(digits))
 
 
-def _toward(peer: str) -> str:
-    """The local address from which the kernel would send to peer (a name or an address)."""
+def _find_source_address(peer: str) -> str:
+    """Return the local address from which the kernel would send to the host `peer`."""
     advice = "Check spark.driver.host, or set strategy.network.interface or cidr."
     try:
         targets = socket.getaddrinfo(peer.strip("[]"), DISCARD_PORT, type=socket.SOCK_DGRAM)
@@ -111,5 +119,5 @@ def _toward(peer: str) -> str:
     raise AddressError(f"This host has no network route to {peer!r}. {advice}")
 
 
-def _listed(found: list[tuple[str, Address]]) -> str:
-    return ", ".join(f"{name} {address}" for name, address in found) or "none"
+def _format_interfaces(addresses: list[tuple[str, Address]]) -> str:
+    return ", ".join(f"{name} {address}" for name, address in addresses) or "none"

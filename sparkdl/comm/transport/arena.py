@@ -1,9 +1,8 @@
-"""Memory that the ranks of one host share, for collectives that work in it instead of sending messages.
+"""A shared-memory workspace in which the ranks of one host run collectives without sending messages.
 
-The ranks of an arena, its members, go through numbered rounds of three stages. Each member counts the rounds that it
-has finished each stage of, and has SLOTS slots, used in rotation, which all members read and only it writes. As in
-`shared_memory`, data is written before the counter that announces it. A member that has waited for a while notes what
-it waits for and sleeps on its wake event.
+The member ranks go through numbered rounds of three stages, and each publishes a counter per stage. Each member writes
+to its own `SLOTS` buffers in rotation and reads those of the others. As in `shared_memory`, data is written before the
+counter that announces it. A waiting member records what it waits for and then sleeps on its wake event.
 """
 
 from __future__ import annotations
@@ -20,8 +19,8 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.topology import Hosts
-from sparkdl.comm.transport.basics import CommError
 from sparkdl.comm.transport.channel import Unexpected
+from sparkdl.comm.transport.errors import CommError
 from sparkdl.comm.transport.frames import HEADER_BYTES, Header
 
 __all__ = [
@@ -46,29 +45,29 @@ _ASLEEP, _WAITING, _HEADERS, _LINES = 3, 4, 5, 8  # lines of a member, after its
 # NumPy's own arrays begin 16 bytes after a page does. On some processors a short copy is ten times slower where the
 # target is less than a cache line further into its page than the source: so slots begin in the middle of a page.
 _PAGE, _SHIFT = 4096, 2048
-_FOUND = struct.Struct("<qq")  # behind the header: the number of a vector and an offset
+_LOCATION = struct.Struct("<qq")  # behind the header: the number of a vector and an offset
 
 
 def arena_bytes(members: int, slot_bytes: int) -> int:
-    """Returns the size of an arena of so many members, with its counters; unused pages take up no memory."""
+    """Return the size of an arena, including its counters. Untouched pages use no memory."""
     return _control_bytes(members) + members * SLOTS * (slot_bytes + _PAGE)
 
 
 def vectors_bytes(members: int, nbytes: int) -> int:
-    """Returns the memory for a vector of so many bytes for each member; the first begins after one page."""
-    return _PAGE + members * _whole_pages(nbytes)
+    """Return the size of a mapping with a header page and one page-aligned vector of `nbytes` per member."""
+    return _PAGE + members * _round_to_pages(nbytes)
 
 
-def _whole_pages(nbytes: int) -> int:
+def _round_to_pages(nbytes: int) -> int:
     return -(-nbytes // _PAGE) * _PAGE
 
 
 def _control_bytes(members: int) -> int:
-    return _whole_pages(members * _LINES * _LINE)
+    return _round_to_pages(members * _LINES * _LINE)
 
 
 class Arrival:
-    """Waits until all members have finished a stage of a round; a transfer like those of channels."""
+    """A `Transfer` that completes when all members have finished one stage of a round."""
 
     __slots__ = ("_counters", "_next", "_want", "arena", "stage")
 
@@ -82,11 +81,11 @@ class Arrival:
 
     @property
     def peer(self) -> int:
-        """The first rank that has not arrived, by its number in the transport."""
+        """The transport rank of the first member that has not finished the stage."""
         return self.arena.peers[self._next]
 
     def step(self) -> bool:
-        """Count the members that have finished; returns whether there were new ones."""
+        """Poll the members' counters and return whether more members have finished."""
         before = self._next
         words = self.arena.words
         while self._next < len(self._counters) and words[self._counters[self._next]] >= self._want:
@@ -94,25 +93,33 @@ class Arrival:
         return self._next > before
 
     def watch(self, poller: select.poll, reading: bool) -> bool:
-        """Have the member that is waited for set the wake event; False if it has finished meanwhile."""
+        """Ask the awaited member for a wake-up. Return False if it has already finished."""
         self.arena.sleep(self._next, self.stage)
         return self.arena.words[self._counters[self._next]] < self._want
 
 
 Complete = Callable[[Arrival, int, Array], None]
-"""Completes an arrival, in an operation with this tag on this vector. Errors: CommError."""
+"""Block until an arrival is done, or raise CommError. The tag and vector identify the operation."""
 
 Mismatch = Callable[[int, Header, Unexpected, int, Array], CommError]
-"""Makes the error of a rank that expects a peer at one operation, with this tag on this vector, and finds another."""
+"""Build the error for a peer in another collective, from (peer, expected, received, tag, vector)."""
 
 
 class Arena:
-    """One rank's view of the memory that it shares with others of a process group.
+    """One rank's view of the memory that it shares with other ranks of a process group.
 
-    ranks: the group's, by their numbers in the transport, where this one is `rank`. wake: by the same numbers, wakes
-    ranks that could share memory with this one. members: the ranks in the group that share the arena, this one included
-    (before `join`: those that could); peers: the same, by their numbers in the transport. layout: all ranks of the
-    group by arena, once they have agreed on it. round: the next one.
+    Args:
+        rank: This rank's index in the transport.
+        ranks: Transport ranks of the process group.
+        wake: Wake-up function of each transport rank that can share memory with this one.
+        complete: Waits for an `Arrival`.
+        mismatch: Builds the error for a member that is in another collective.
+
+    Attributes:
+        members: Group ranks that share the arena, including this one. Before `join`, the candidates.
+        peers: Transport ranks of the members.
+        layout: All group ranks by arena, once they have agreed on it.
+        round: Number of the next round.
     """
 
     def __init__(
@@ -138,7 +145,7 @@ class Arena:
         self._fence = threading.Lock()  # taking it is an atomic exchange: no load moves ahead of an earlier store
 
     def join(self, memory: mmap.mmap | None, slot_bytes: int) -> None:
-        """Share `memory`, of arena_bytes, with the members; None: with no other rank."""
+        """Attach a shared mapping of `arena_bytes`. If `memory` is None, this rank becomes the only member."""
         self.slot_bytes = slot_bytes
         if memory is None:
             self.members, self.peers, self.index = (self.rank,), (self.peers[self.index],), 0
@@ -152,14 +159,14 @@ class Arena:
         self._slots = [views[i : i + SLOTS] for i in range(0, size * SLOTS, SLOTS)]
 
     def add_vectors(self, memory: mmap.mmap, nbytes: int) -> Array:
-        """Add `memory`, of vectors_bytes; returns this member's vector."""
-        whole, stride = np.frombuffer(memory, np.uint8), _whole_pages(nbytes)
+        """Register a shared mapping of `vectors_bytes` and return this member's vector in it."""
+        whole, stride = np.frombuffer(memory, np.uint8), _round_to_pages(nbytes)
         starts = range(_PAGE, _PAGE + len(self.members) * stride, stride)
         self._vectors.append([whole[start : start + nbytes] for start in starts])
         return self._vectors[-1][self.index]
 
     def find(self, vec: Array) -> tuple[int, int]:
-        """The number of this rank's vector that vec is a part of, and its first byte there; (-1, 0): of none."""
+        """Return (index, byte offset) of the registered vector that contains `vec`, or (-1, 0) if none does."""
         at = vec.__array_interface__["data"][0]
         for number, vectors in enumerate(self._vectors):
             start = at - vectors[self.index].__array_interface__["data"][0]
@@ -168,15 +175,15 @@ class Arena:
         return -1, 0
 
     def counters(self, stage: int) -> list[int]:
-        """The words in which the members count the rounds of a stage."""
+        """Return the index in `words` of each member's counter for a stage."""
         return [(i * _LINES + stage) * _STEP for i in range(len(self.members))]
 
     def slot(self, index: int, number: int, dtype: np.dtype[Any]) -> Array:
-        """A member's slot of this round."""
+        """Return the buffer that member `index` uses in round `number`."""
         return self._slots[index][number % SLOTS].view(dtype)
 
     def wait(self, stage: int, number: int, tag: int, vec: Array) -> None:
-        """Return when all members have finished this stage of a round, in an operation with this tag on vec."""
+        """Block until all members have finished a stage of round `number`. `tag` and `vec` label errors."""
         self._complete(Arrival(self, stage, number), tag, vec)
 
     def post(self, stage: int, number: int) -> None:
@@ -191,44 +198,44 @@ class Arena:
             self._wake[self.peers[sleeper]]()
 
     def announce(self, number: int, tag: int, vec: Array) -> bool:
-        """Note which operation begins with this round, before COPIED is posted; returns whether all can read vec."""
+        """Publish the header of a new collective before posting COPIED. Return whether `vec` is in shared memory."""
         self.begun = Header.of(number, tag, vec)
-        found = self.find(vec)
-        note = self.begun.pack() + _FOUND.pack(*found)
+        location = self.find(vec)
+        record = self.begun.pack() + _LOCATION.pack(*location)
         at = self._header_at(self.index, number)
-        self._lines()[at : at + len(note)] = note
-        return found[0] >= 0
+        self._lines()[at : at + len(record)] = record
+        return location[0] >= 0
 
     def compare(self, number: int, tag: int, vec: Array) -> list[Array | None]:
-        """The members' vectors, where all can read them, once all have COPIED the first round of the operation.
+        """Verify the members' headers and return each member's vector, or None if it is not in shared memory.
 
-        Errors: MessageMismatch if a member has begun another operation with this round.
+        Call this after the COPIED stage of the first round. It raises MessageMismatch if the headers differ.
         """
         expected, lines = self.begun.pack(), self._lines()
-        found: list[Array | None] = []
+        vectors: list[Array | None] = []
         for index, peer in enumerate(self.peers):
             at = self._header_at(index, number)
             header = bytes(lines[at : at + HEADER_BYTES])
             if header != expected:
                 raise self._mismatch(peer, self.begun, Unexpected.of(header), tag, vec)
-            vector, start = _FOUND.unpack_from(lines, at + HEADER_BYTES)
+            vector, start = _LOCATION.unpack_from(lines, at + HEADER_BYTES)
             readable = None if vector < 0 else self._vectors[vector][index][start : start + vec.nbytes]
-            found.append(None if readable is None else readable.view(vec.dtype))
-        return found
+            vectors.append(None if readable is None else readable.view(vec.dtype))
+        return vectors
 
     def sleep(self, index: int, stage: int) -> None:
-        """Ask a member to wake this one at the end of this stage; its counter must be checked once more afterwards."""
+        """Ask member `index` for a wake-up after `stage`. Check its counter again before sleeping."""
         self.words[(self.index * _LINES + _ASLEEP) * _STEP] = 1 + index * (TAKEN + 1) + stage
         with self._fence:
             pass
 
     def note_waiting(self) -> None:
-        """Note that this member is in an operation of the arena, and sends nothing more before that is over."""
+        """Publish that this member is blocked in a collective and will send no messages until it ends."""
         if len(self.words):
             self.words[(self.index * _LINES + _WAITING) * _STEP] = self.round
 
     def waits_ahead(self, peer: int) -> bool:
-        """Whether peer waits in an operation of the arena that this rank has not begun."""
+        """Return whether `peer` is blocked in a shared-memory collective that this rank has not started."""
         if not len(self.words) or peer not in self.peers:
             return False
         return self.words[(self.peers.index(peer) * _LINES + _WAITING) * _STEP] > self.round

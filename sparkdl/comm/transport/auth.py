@@ -1,13 +1,12 @@
-"""How both ends of a connection prove that they know the job's secret, without sending it.
+"""Mutual challenge-response authentication with the job's secret, which is never sent.
 
     client -> server   greeting: version, job, attempt, both ranks, stream, a random number
     server -> client   another random number
     client -> server   HMAC-SHA256(secret, "client" + everything above)
     server -> client   HMAC-SHA256(secret, "server" + everything above)
 
-The client is the end that connects. Both random numbers enter both proofs, so that neither end's can be replayed; the
-labels, so that none can be sent back. All frames have a fixed size: there is no length to lie about. Each side is a
-generator, free of sockets.
+Both nonces enter both proofs to prevent replay, and the role labels prevent reflection. All frames have a fixed size.
+Each side is a generator that does no I/O.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ import struct
 from collections.abc import Callable, Generator
 from typing import NamedTuple, TypeVar
 
-from sparkdl.errors import InvalidValueError
+from sparkdl.errors import InvalidValueError, SparkdlError
 
 __all__ = ["AUTHENTICATED", "ConnectionId", "Frames", "Identity", "Refused", "client_handshake", "server_handshake"]
 
@@ -28,7 +27,7 @@ T = TypeVar("T")
 Frames = Generator[tuple[bytes, int], bytes, T]
 """One side of a handshake: yields (bytes to send, number of bytes to receive next), and returns its result."""
 
-AUTHENTICATED = 2  # frames of a client that a server has accepted by the time it knows who that is
+AUTHENTICATED = 2  # number of frames after which the server has authenticated the client
 
 _MAGIC, HANDSHAKE_VERSION = b"SDLh", 2
 _GREETING = struct.Struct("<4sBxHIII32s32s")  # magic, version, stream, attempt, source, target, job digest, nonce
@@ -36,8 +35,8 @@ GREETING_BYTES, NONCE_BYTES, PROOF_BYTES = _GREETING.size, 32, hashlib.sha256().
 MIN_SECRET_BYTES = 16
 
 
-class Refused(Exception):
-    """A connection that is not accepted, and why. The text holds nothing secret."""
+class Refused(SparkdlError):
+    """A connection was rejected during the handshake. The message contains no secret."""
 
 
 class ConnectionId(NamedTuple):
@@ -48,7 +47,7 @@ class ConnectionId(NamedTuple):
 
 
 class Identity(NamedTuple):
-    """Who this rank is, in which attempt of which job, and the secret that proves it."""
+    """A rank's credentials: its index, the job and attempt it belongs to, and the job's secret."""
 
     rank: int
     size: int
@@ -59,7 +58,7 @@ class Identity(NamedTuple):
     @classmethod
     def of(cls, rank: int, size: int, job_id: str, attempt: int, secret: bytes) -> Identity:
         if not 0 <= rank < size:
-            raise InvalidValueError(f"rank must lie in 0..{size - 1}; got {rank}")
+            raise InvalidValueError(f"rank must be in 0..{size - 1}; got {rank}")
         if len(secret) < MIN_SECRET_BYTES:
             raise InvalidValueError(f"the secret must have at least {MIN_SECRET_BYTES} bytes; got {len(secret)}")
         return cls(rank, size, hashlib.sha256(job_id.encode()).digest(), attempt, secret)
@@ -72,7 +71,7 @@ class Identity(NamedTuple):
 
 
 def client_handshake(identity: Identity, connection: ConnectionId) -> Frames[None]:
-    """The side that connects."""
+    """Run the connecting side of the handshake."""
     greeting = _GREETING.pack(
         _MAGIC, HANDSHAKE_VERSION, connection.stream, identity.attempt, identity.rank, connection.peer, identity.job,
         secrets.token_bytes(NONCE_BYTES),
@@ -85,7 +84,7 @@ def client_handshake(identity: Identity, connection: ConnectionId) -> Frames[Non
 
 
 def server_handshake(identity: Identity, admit: Callable[[ConnectionId], None]) -> Frames[ConnectionId]:
-    """The side that listens; returns who has connected. admit raises Refused for connections that are not wanted."""
+    """Run the listening side of the handshake and return the client's id. `admit` may raise Refused."""
     greeting = yield b"", GREETING_BYTES
     connection = _read_greeting(identity, greeting)
     admit(connection)
@@ -93,7 +92,7 @@ def server_handshake(identity: Identity, admit: Callable[[ConnectionId], None]) 
     transcript = greeting + nonce
     proof = yield nonce, PROOF_BYTES
     if not hmac.compare_digest(proof, identity.proof(b"client", transcript)):
-        raise Refused(f"wrong secret from one that calls itself rank {connection.peer}")
+        raise Refused(f"wrong secret from a client that claims to be rank {connection.peer}")
     admit(connection)  # again: another connection may have proved itself meanwhile
     yield identity.proof(b"server", transcript), 0
     return connection
@@ -102,11 +101,11 @@ def server_handshake(identity: Identity, admit: Callable[[ConnectionId], None]) 
 def _read_greeting(identity: Identity, greeting: bytes) -> ConnectionId:
     magic, version, stream, attempt, source, target, job, _ = _GREETING.unpack(greeting)
     if magic != _MAGIC or version != HANDSHAKE_VERSION:
-        raise Refused(f"no greeting of version {HANDSHAKE_VERSION}, but {greeting[:8].hex()}...")
+        raise Refused(f"expected a sparkdl greeting of version {HANDSHAKE_VERSION}; got {greeting[:8].hex()}...")
     if job != identity.job:
-        raise Refused("another job")
+        raise Refused("the client belongs to another job")
     if attempt != identity.attempt:
-        raise Refused(f"attempt {attempt} of this job; this is attempt {identity.attempt}")
+        raise Refused(f"the client belongs to attempt {attempt} of this job; this is attempt {identity.attempt}")
     if target != identity.rank or source >= identity.size or source == identity.rank:
-        raise Refused(f"rank {source} looking for rank {target}; this is rank {identity.rank} of {identity.size}")
+        raise Refused(f"rank {source} tried to reach rank {target}; this is rank {identity.rank} of {identity.size}")
     return ConnectionId(source, stream)

@@ -1,4 +1,4 @@
-"""The contract of a transport: ordered messages between ranks, in both directions at once, with deadlines."""
+"""The transport interface: ordered, full-duplex messages between ranks, with timeouts."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing_extensions import Self
 
 from sparkdl._typing import Array
 from sparkdl.comm.transport.arena import Arena
-from sparkdl.comm.transport.basics import (
+from sparkdl.comm.transport.errors import (
     NO_DATA,
     CommError,
     MessageMismatch,
@@ -40,26 +40,28 @@ __all__ = [
 
 
 class Pending(Protocol):
-    """A send under way; it is complete, and its buffer free again, when `wait` returns."""
+    """A send in progress. Its buffer may be reused once `wait` returns."""
 
     def wait(self) -> None: ...
 
 
 class Transport(ABC):
-    """Messages between `size` ranks; this one is `rank`. One thread at a time may call it, `interrupt` excepted.
+    """Point-to-point messages between ranks. Only `interrupt` is thread-safe.
 
-    A message is a contiguous one-dimensional array. Those from one peer must be received in the order in which they
-    were sent, with the same tag, dtype and count: anything else is a MessageMismatch that names both ranks and both
-    messages. (So no message has to be buffered, and its bytes go directly into `out`.)
+    A message is a contiguous one-dimensional array. Messages from a peer must be received in the order they were sent,
+    with the same tag, dtype and length; anything else raises MessageMismatch. This lets bytes go directly into the
+    output array without buffering.
 
-    `isend` starts a send and returns; what the channel cannot take at once is sent by later `recv`, `recv_reduce` and
-    `wait` calls in the caller's thread. So two ranks that send each other 64 MiB and then receive do not deadlock; two
-    that *wait* for such a send before they receive do, until the deadline.
+    `isend` returns at once, and later `recv`, `recv_reduce` and `wait` calls advance it. Two ranks can therefore send
+    each other large messages and then receive, but they deadlock until the timeout if both wait before receiving.
 
-    After an error the transport is broken, and the contents of `out` are undefined.
+    Failures raise CommError, after which the transport is unusable and the output array is undefined.
 
-    A peer that shows no sign of life for `timeout_s` is lost. One that is alive may keep an operation waiting for up to
-    `operation_timeout_s`.
+    Attributes:
+        rank: Index of this rank.
+        size: Number of ranks.
+        timeout_s: Time without a heartbeat after which a peer is lost. A live peer may block an operation for up to
+            `TransportOptions.operation_timeout_s`.
     """
 
     rank: int
@@ -71,27 +73,53 @@ class Transport(ABC):
 
     @abstractmethod
     def isend(self, peer: int, tag: int, buf: Array) -> Pending:
-        """Start to send buf (count,) to peer. Leave buf alone until the returned send is complete."""
+        """Start a non-blocking send.
+
+        Args:
+            peer: Destination rank.
+            tag: Integer that the receiver must match.
+            buf: Array (count,), which must not change until the send completes.
+
+        Returns:
+            A handle to wait on.
+        """
 
     @abstractmethod
     def recv(self, peer: int, tag: int, out: Array) -> None:
-        """Fill out (count,) with the next message from peer."""
+        """Receive the next message from a peer, in place.
+
+        Args:
+            peer: Source rank.
+            tag: Expected tag.
+            out: Array (count,) to fill, with the message's dtype and length.
+        """
 
     @abstractmethod
     def recv_reduce(self, peer: int, tag: int, out: Array, op: Op) -> None:
-        """out = op(out, next message from peer), in place, piece by piece as it arrives."""
+        """Receive the next message from a peer and reduce it into `out` as it arrives, in place.
+
+        Args:
+            peer: Source rank.
+            tag: Expected tag.
+            out: Accumulator (count,), with the message's dtype and length.
+            op: "sum" or "max".
+        """
 
     @abstractmethod
     def wait_any(self, peers: Sequence[int], timeout_s: float | None = None) -> int | None:
-        """Return the first of peers from which a message has begun to arrive; the message is not received yet.
+        """Wait until a message starts to arrive from one of several peers, without receiving it.
 
-        None after timeout_s; without one, it waits as long as all peers are alive. Sends go on meanwhile. A peer that
-        has left is returned too: the next recv raises the error.
+        Args:
+            peers: Ranks to watch, in order of priority.
+            timeout_s: Maximum wait. By default, wait for as long as all peers are alive. Pending sends keep advancing.
+
+        Returns:
+            The ready peer, or None on timeout. A peer that has left also counts as ready; receiving from it raises.
         """
 
     @abstractmethod
     def subgroup_arena(self, ranks: Sequence[int]) -> Arena | None:
-        """As `arena`, for some of the ranks, in the order in which they count; this one is among them."""
+        """Return the shared-memory arena of the subgroup `ranks`, which must include this rank, if there is one."""
 
     @abstractmethod
     def abort(self, reason: str) -> None:
@@ -99,7 +127,7 @@ class Transport(ABC):
 
     @abstractmethod
     def interrupt(self, reason: str) -> None:
-        """From any thread: tell the peers why, and make the current operation and all later ones fail."""
+        """Make the current and all later operations fail, and send `reason` to the peers. Thread-safe."""
 
     @abstractmethod
     def close(self) -> None:
@@ -116,9 +144,9 @@ class Transport(ABC):
 
 
 def reduce_into(out: Array, incoming: Array, op: Op) -> None:
-    """out = op(out, incoming), in place. NumPy adds float16 in float32 and rounds once; max keeps NaN.
+    """Compute out = op(out, incoming) in place, without warnings for overflow or NaN.
 
-    Infinities and NaN raise no warning: what they mean is the caller's concern.
+    NumPy adds float16 in float32 and rounds once. "max" propagates NaN.
     """
     with np.errstate(over="ignore", invalid="ignore"):
         (np.add if op == "sum" else np.maximum)(out, incoming, out=out)

@@ -1,4 +1,4 @@
-"""The contract of a channel: it carries the messages of one pair of ranks, for `Mesh`."""
+"""The channel interface: the data connection between one pair of ranks in a `Mesh`."""
 
 from __future__ import annotations
 
@@ -7,22 +7,23 @@ from abc import ABC, abstractmethod
 from typing import Protocol
 
 from sparkdl._typing import Array
-from sparkdl.comm.transport.basics import Op
+from sparkdl.comm.transport.errors import Op
 from sparkdl.comm.transport.frames import FrameError, Header
+from sparkdl.errors import SparkdlError
 
 __all__ = ["Channel", "ChannelClosed", "Transfer", "Unexpected"]
 
 
-class ChannelClosed(Exception):
-    """The peer has closed its end; the text says how that was noticed."""
+class ChannelClosed(SparkdlError):
+    """The peer closed its end of the channel."""
 
 
-class Unexpected(Exception):
-    """The peer has sent another message than the expected one; the text says which."""
+class Unexpected(SparkdlError):
+    """The received message header differs from the expected one."""
 
     @classmethod
     def of(cls, header: bytes) -> Unexpected:
-        """From the header that was received."""
+        """Create the error from the raw bytes of the received header."""
         try:
             return cls(str(Header.unpack(header)))
         except FrameError as error:
@@ -30,17 +31,17 @@ class Unexpected(Exception):
 
 
 class Transfer(Protocol):
-    """A send or receive under way."""
+    """A send or receive in progress."""
 
     @property
     def done(self) -> bool: ...
 
     def step(self) -> bool:
-        """Do what can be done without waiting; returns whether anything moved."""
+        """Advance the transfer without blocking, and return whether it made progress."""
 
 
 class Channel(ABC):
-    """An ordered, non-blocking connection with one peer, in both directions. Errors: ChannelClosed, Unexpected."""
+    """An ordered, non-blocking, full-duplex connection to one peer. It raises ChannelClosed or Unexpected."""
 
     @abstractmethod
     def send(self, header: Header, buf: Array) -> Transfer:
@@ -48,7 +49,7 @@ class Channel(ABC):
 
     @abstractmethod
     def push(self) -> bool:
-        """Go on with the queued sends; returns whether anything moved."""
+        """Advance the queued sends, and return whether any made progress."""
 
     @property
     @abstractmethod
@@ -57,17 +58,17 @@ class Channel(ABC):
 
     @abstractmethod
     def expect(self, header: Header, out: Array, op: Op | None) -> Transfer:
-        """Receive the next message, which must have this header, into out, or reduce it into out."""
+        """Start receiving a message that must match `header`, copying it into `out` or reducing it with `op`."""
 
     @property
     @abstractmethod
-    def news(self) -> bool:
-        """Whether a message that is not being received has begun to arrive, or the peer has left."""
+    def readable(self) -> bool:
+        """Whether a new message has started to arrive or the peer has left."""
 
     @abstractmethod
     def watch(self, poller: select.poll, reading: bool) -> bool:
-        """Register with the poller for room to send and, if reading, data to receive; False if there is some now."""
+        """Register for write readiness and, if `reading`, read readiness. Return False if already ready."""
 
     @abstractmethod
     def close(self) -> None:
-        """Release what the channel holds."""
+        """Release the channel's sockets or memory."""

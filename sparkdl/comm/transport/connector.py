@@ -1,7 +1,7 @@
-"""How a rank gets its connections: it connects to some peers and listens for the others, in one loop without threads.
+"""Establish a rank's connections in a single-threaded event loop.
 
-Of two ranks the higher one connects to the lower one. Connections with a wrong secret, of an old attempt or of a rank
-that is already connected are refused with a line in the log, and the ranks connect all the same.
+In each pair, the higher rank connects to the lower one. Duplicates and connections with a wrong secret or attempt are
+logged and rejected without disturbing the others.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ Connected = tuple[ConnectionId, SharedMemoryChannel | None]
 
 
 class Connector:
-    """Connects a rank with the peers in `addresses`; `run` ends with all of them in `streams` and `memory`, or raises.
+    """Connect a rank to the peers in `addresses`. After `run`, the connections are in `streams` and `memory`.
 
-    Peers in `sharing` are offered memory first, and get data streams only where that fails.
+    Peers in `sharing` use shared memory for data, and TCP only if that cannot be set up.
     """
 
     def __init__(
@@ -56,18 +56,18 @@ class Connector:
         self._missing = {ConnectionId(peer, 0) for peer in addresses}
         self._due: dict[ConnectionId, float] = {}  # when to try next, for those that this rank begins
         self._attempts: dict[ConnectionId, int] = {}
-        self._errors: dict[int, str] = {}  # the last one with each peer
+        self._errors: dict[int, str] = {}  # the latest error for each peer
         expected = len(addresses) * (1 + options.streams)
         self._handshakes: Handshakes[Connected] = Handshakes(
             f"rank {identity.rank}", listener, tls_of(options), self._respond, expected
         )
 
     def run(self) -> None:
-        """Connect with all peers within connect_timeout_s. RendezvousError names those that are missing, and why."""
+        """Connect to all peers within `connect_timeout_s`, or raise RendezvousError listing the missing ones."""
         deadline = time.monotonic() + self._options.connect_timeout_s
         for peer in self._addresses:
             if peer not in self._sharing:
-                self._need_streams(peer)
+                self._require_data_streams(peer)
         self._due = {each: 0.0 for each in sorted(self._missing) if each.peer < self._identity.rank}
         try:
             while self._missing:
@@ -89,23 +89,23 @@ class Connector:
     def _advance(self, deadline: float) -> None:
         now = time.monotonic()
         if now >= deadline:
-            raise self._too_late()
+            raise self._build_timeout_error()
         for connection in [each for each, at in self._due.items() if at <= now]:
             del self._due[connection]
-            self._begin(connection)
+            self._dial(connection)
         for handshake in self._handshakes.advance(min([deadline, *self._due.values()])):
             if handshake.error is None:
                 self._add(handshake)
             elif handshake.connection is not None:
                 self._retry(handshake.connection, handshake.error)
 
-    def _need_streams(self, peer: int) -> None:
+    def _require_data_streams(self, peer: int) -> None:
         wanted = [ConnectionId(peer, stream) for stream in range(1, 1 + self._options.streams)]
         self._missing.update(wanted)
         if peer < self._identity.rank:
             self._due.update(dict.fromkeys(wanted, 0.0))
 
-    def _begin(self, connection: ConnectionId) -> None:
+    def _dial(self, connection: ConnectionId) -> None:
         address = self._addresses[connection.peer]
         sock = socket.socket(family(address[0]), socket.SOCK_STREAM)
         sock.setblocking(False)
@@ -128,23 +128,23 @@ class Connector:
 
     def _admit(self, connection: ConnectionId) -> None:
         if connection.peer < self._identity.rank or connection not in self._missing:
-            already = "again: it is connected already" if connection in self.streams else "is not expected"
-            raise Refused(f"rank {connection.peer}, stream {connection.stream}, {already}")
+            problem = "is connected already" if connection in self.streams else "is not expected"
+            raise Refused(f"rank {connection.peer}, stream {connection.stream}, {problem}")
 
     def _add(self, handshake: Handshake[Connected]) -> None:
         connection, memory = handshake.result
-        if connection in self.streams:  # two at once have proved to be the same rank
+        if connection in self.streams:  # two concurrent connections authenticated as the same rank
             if memory is not None:
                 memory.close()
-            self._handshakes.refuse(handshake, Refused(f"rank {connection.peer} again"))
+            self._handshakes.refuse(handshake, Refused(f"rank {connection.peer} is connected already"))
             return
         self.streams[connection] = handshake.stream
         self._missing.remove(connection)
         if memory is not None:
             self.memory[connection.peer] = memory
         elif connection.stream == 0 and connection.peer in self._sharing:
-            log.info("ranks %d and %d share no memory: TCP", self._identity.rank, connection.peer)
-            self._need_streams(connection.peer)
+            log.info("ranks %d and %d cannot share memory; using TCP", self._identity.rank, connection.peer)
+            self._require_data_streams(connection.peer)
 
     def _retry(self, connection: ConnectionId, error: Exception) -> None:
         attempt = self._attempts[connection] = self._attempts.get(connection, 0) + 1
@@ -153,7 +153,7 @@ class Connector:
         pause = min(FIRST_PAUSE_S * PAUSE_FACTOR ** (attempt - 1), MAX_PAUSE_S) * random.uniform(0.75, 1.25)
         self._due[connection] = time.monotonic() + pause
 
-    def _too_late(self) -> RendezvousError:
+    def _build_timeout_error(self) -> RendezvousError:
         missing = sorted({connection.peer for connection in self._missing})
         reasons = [self._errors.get(peer, f"rank {peer} has not connected") for peer in missing[:3]]
         return RendezvousError(

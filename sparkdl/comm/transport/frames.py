@@ -1,4 +1,4 @@
-"""What is sent: the header before each message, and the small frames of the control connection."""
+"""Wire formats of message headers and control frames."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.errors import InvalidValueError
+from sparkdl.errors import InvalidValueError, SparkdlError
 
 __all__ = [
     "DTYPES",
@@ -35,12 +35,12 @@ MAX_CONTROL_BYTES = 4096
 _CONTROL = struct.Struct("<BH")  # kind, length of the payload
 
 
-class FrameError(Exception):
-    """Bytes that are no frame of this protocol and version."""
+class FrameError(SparkdlError):
+    """The received bytes are not a valid frame of this protocol version."""
 
 
 class Header(NamedTuple):
-    """Header of a message: its number among those of this sender to this receiver, tag, dtype code and elements."""
+    """A message header: sequence number (per sender and receiver), tag, dtype code and element count."""
 
     sequence: int
     tag: int
@@ -59,7 +59,9 @@ class Header(NamedTuple):
     def unpack(cls, data: bytes | bytearray) -> Header:
         magic, version, code, flags, sequence, tag, size = _HEADER.unpack(data)
         if magic != _MAGIC or version != FRAME_VERSION or code >= len(DTYPES) or size < 0:
-            raise FrameError(f"no message header of version {FRAME_VERSION}: {bytes(data).hex()}")
+            raise FrameError(
+                f"an invalid message header (expected protocol version {FRAME_VERSION}): {bytes(data).hex()}"
+            )
         return cls(sequence, tag, code, size, flags)
 
     def __str__(self) -> str:
@@ -67,21 +69,21 @@ class Header(NamedTuple):
 
 
 def check_buffer(rank: int, size: int, peer: int, buf: Array, *, write: bool) -> None:
-    """Raise ValueError unless peer is another rank and buf one that a transport carries, or writes into."""
+    """Raise ValueError unless `peer` is another rank and `buf` can be sent or, with `write`, received into."""
     if not 0 <= peer < size or peer == rank:
         raise InvalidValueError(f"peer must be another rank of 0..{size - 1}; rank {rank} named {peer}")
     if buf.dtype not in _CODES or buf.ndim != 1 or not buf.flags.c_contiguous:
         names = ", ".join(map(str, DTYPES))
         raise InvalidValueError(
-            f"a message is a contiguous one-dimensional array of {names}; got {buf.dtype} of shape {buf.shape}, "
-            f"strides {buf.strides}. Use np.ascontiguousarray(x).ravel()?"
+            f"a message must be a contiguous one-dimensional array of {names}; got {buf.dtype} of shape {buf.shape}, "
+            f"strides {buf.strides}. Use np.ascontiguousarray(x).ravel()."
         )
     if write and not buf.flags.writeable:
         raise InvalidValueError("cannot receive into a read-only array; receive into a copy of it")
 
 
 def operation_text(verb: str, peer: int, tag: int, buf: Array) -> str:
-    """Describes an operation, for errors."""
+    """Describe a send or receive for an error message."""
     direction = {"isend": "to", "share": "with"}.get(verb, "from")
     return f"{verb} {direction} rank {peer} (tag {tag}, {buf.dtype} x {buf.size})"
 
@@ -95,7 +97,7 @@ class Control(IntEnum):
 
 
 class ControlFrame(NamedTuple):
-    """A control frame; an abort's culprit is the rank that failed first and text its reason."""
+    """A control frame. For ABORT, `culprit` is the rank that failed first and `text` is the reason."""
 
     kind: Control
     culprit: int = -1
@@ -115,22 +117,22 @@ class ControlReader:
         self._data = bytearray()
 
     def feed(self, data: bytes) -> list[ControlFrame]:
-        """Returns the frames that data completes. Errors: FrameError for other bytes, or a frame that is too long."""
+        """Consume bytes and return the completed frames. Raise FrameError for an invalid or oversized frame."""
         self._data += data
         frames = []
         while len(self._data) >= _CONTROL.size:
             kind, length = _CONTROL.unpack_from(self._data)
             if kind not in Control.__members__.values() or length > MAX_CONTROL_BYTES or 0 < length < 4:
-                raise FrameError(f"no control frame: kind {kind}, {length} bytes; at most {MAX_CONTROL_BYTES}")
+                raise FrameError(f"invalid control frame: kind {kind}, {length} bytes; at most {MAX_CONTROL_BYTES}")
             end = _CONTROL.size + length
             if len(self._data) < end:
                 break
-            frames.append(self._frame(Control(kind), bytes(self._data[_CONTROL.size : end])))
+            frames.append(self._parse_frame(Control(kind), bytes(self._data[_CONTROL.size : end])))
             del self._data[:end]
         return frames
 
     @staticmethod
-    def _frame(kind: Control, payload: bytes) -> ControlFrame:
+    def _parse_frame(kind: Control, payload: bytes) -> ControlFrame:
         if not payload:
             return ControlFrame(kind)
         (culprit,) = struct.unpack_from("<i", payload)

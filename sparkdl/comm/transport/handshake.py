@@ -1,4 +1,4 @@
-"""Authenticates connections, many at a time in one thread, however many others connect too."""
+"""Authenticate many connections concurrently in one thread, even during a flood of unrelated connections."""
 
 from __future__ import annotations
 
@@ -20,20 +20,24 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-HANDSHAKE_S = 5.0  # what one connection may take to authenticate
-MIN_UNKNOWN = 256  # so many connections that are not authenticated, or four for each expected one, may be open
-MAX_ACCEPTED = 64  # connections before those that are open already have their turn again
-CLOSED_AT_ONCE = 16  # a sixteenth of the limit, so that choosing costs little for each
-MAX_REFUSALS = 10  # lines in the log about refused connections; the rest is counted
+HANDSHAKE_S = 5.0  # time limit for authenticating one connection
+MIN_UNKNOWN = 256  # cap on unauthenticated connections, raised to four per expected connection in large jobs
+MAX_ACCEPTED = 64  # accepts per iteration, so that open handshakes are not starved
+CLOSED_AT_ONCE = 16  # evict 1/16 of the cap at a time, to amortize the selection
+MAX_REFUSALS = 10  # rejected connections beyond this number are counted but not logged
 NO_DESCRIPTORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 PAUSE_S = 0.05
 
 
 class Handshake(Generic[T]):
-    """One connection on its way through `frames`. Call `advance` whenever its stream is ready.
+    """The non-blocking handshake of one connection. Call `advance` whenever its stream is ready.
 
-    connection: what it is for, where this end has begun it; address: where it comes from, where the other end has.
-    received: how many frames of the other end have been accepted. error: why it has failed.
+    Attributes:
+        connection: Target of an outgoing connection, or None for an incoming one.
+        address: Remote address of an incoming connection.
+        received: Number of frames accepted from the other end.
+        error: Cause of the failure of an outgoing handshake.
+        result: Return value of the `frames` generator, once complete.
     """
 
     result: T
@@ -56,9 +60,9 @@ class Handshake(Generic[T]):
         self._secured = False
 
     def advance(self) -> int:
-        """Go on as far as possible without waiting. Errors: OSError, Refused.
+        """Advance without blocking. Return the selector events to wait for, or 0 once `result` is set.
 
-        Returns the selector events to wait for, or 0 at the end, when `result` is there.
+        A failed handshake raises OSError or Refused.
         """
         if not self._secured:
             if waiting := self.stream.secure():
@@ -83,21 +87,23 @@ class Handshake(Generic[T]):
                 self.received += 1
 
     def close(self) -> None:
-        """Break off the handshake and the connection."""
+        """Abort the handshake and close the connection."""
         self._frames.close()
         self.stream.close()
 
 
 class Handshakes(Generic[T]):
-    """The handshakes of a listening socket, and of connections that this end begins.
+    """An event loop for the handshakes of incoming and outgoing connections.
 
-    Anyone may connect and say nothing. So the number of connections that have not authenticated is limited, and for new
-    ones old ones are closed: those that have sent no greeting of this job before those that have; of these, those from
-    the address that has the most of them; of these, the oldest. A rank greets as soon as it is connected, so that it
-    gets through however many others there are.
+    Unauthenticated connections are capped. To make room, it prefers to evict those without a valid greeting, then those
+    from the busiest address, oldest first. A real rank greets immediately, so idle connections cannot lock it out.
 
-    name: of this end, in the log. respond: makes the frames for a connection that is accepted. expected: how many of
-    them the job needs.
+    Args:
+        name: Name of this end in log messages.
+        listener: Listening socket.
+        tls: Factory of TLS contexts, or None for plain TCP.
+        respond: Creates the server side of the handshake for an incoming connection.
+        expected: Number of connections that the job needs.
     """
 
     def __init__(
@@ -111,15 +117,15 @@ class Handshakes(Generic[T]):
         self._selector.register(listener, selectors.EVENT_READ)
 
     def begin(self, sock: socket.socket, host: str, connection: ConnectionId, frames: Frames[T]) -> None:
-        """Go through `frames` over a socket that is being connected with host."""
+        """Start the handshake `frames` on a socket that is connecting to `host`."""
         handshake = Handshake(stream_over(sock, self._tls, host), frames, connection)
         self._open[handshake] = None
         self._selector.register(handshake.stream, selectors.EVENT_WRITE, handshake)
 
     def advance(self, deadline: float) -> list[Handshake[T]]:
-        """Wait for the next events, at most until the deadline (monotonic), and go on with all that are ready.
+        """Wait for socket events until `deadline` (monotonic) at the latest, and advance the ready handshakes.
 
-        Returns those that are complete, whose streams are the caller's, and those begun here that have failed.
+        Return the completed handshakes, whose streams now belong to the caller, and the failed outgoing ones.
         """
         ended: list[Handshake[T]] = []
         oldest = next(iter(self._open), None)
@@ -135,12 +141,12 @@ class Handshakes(Generic[T]):
         return ended
 
     def refuse(self, handshake: Handshake[T], error: Exception) -> None:
-        """Close a connection that was accepted, and say so in the log."""
+        """Close an incoming connection and log the reason."""
         handshake.close()
         self._log(f"{handshake.address[0]} port {handshake.address[1]}", error)
 
     def close(self) -> None:
-        """Break off what is under way. The listening socket stays open."""
+        """Abort all unfinished handshakes. The listening socket stays open."""
         for handshake in self._open:
             self._selector.unregister(handshake.stream)
             handshake.close()
@@ -169,7 +175,7 @@ class Handshakes(Generic[T]):
             self._advance(handshake, ended)  # its greeting may be there
 
     def _make_room(self, ended: list[Handshake[T]]) -> bool:
-        """Close some connections that seem least likely to be a rank's; False if there are none."""
+        """Evict the connections least likely to come from a rank. Return False if none can be evicted."""
         unknown = [each for each in self._open if each.connection is None and each.received < AUTHENTICATED]
         unknown = [each for each in unknown if not each.received] or unknown
         if not unknown:

@@ -1,4 +1,4 @@
-"""Detects lost peers, by heartbeats over one control connection with each, in a thread of its own.
+"""Detect lost peers through heartbeats, which a background thread exchanges over one control connection per peer.
 
 Every rank sends several heartbeats within timeout_s, however busy its main thread is. A peer is lost when its
 connection ends without a LEAVE frame, or when nothing has arrived from it for timeout_s (a frozen process still answers
@@ -26,7 +26,7 @@ PEER_HEARTBEATS = 6  # within timeout_s
 
 
 class _Peer:
-    """A peer's control connection, and when something last arrived from it."""
+    """A peer's control connection and the time at which it last delivered data."""
 
     def __init__(self, rank: int, stream: Stream) -> None:
         self.rank, self.stream, self.seen = rank, stream, time.monotonic()
@@ -34,22 +34,25 @@ class _Peer:
         self._buffer = memoryview(bytearray(1024))
 
     def frames(self) -> Iterator[ControlFrame]:
-        """Yields what has arrived. Errors: OSError if the connection has ended, FrameError for other bytes."""
+        """Yield the received frames. Raise OSError if the connection has ended, or FrameError for invalid bytes."""
         while count := self.stream.read(self._buffer):
             self.seen = time.monotonic()
             yield from self._reader.feed(bytes(self._buffer[:count]))
 
     def send(self, data: memoryview) -> None:
-        """Send a frame completely, or not at all where the connection's buffers are full."""
+        """Send a complete frame, or drop it if the socket buffer is full."""
         if 0 < self.stream.write(data) < len(data):
-            raise ConnectionError("the control connection took half a frame")
+            raise ConnectionError("a control frame was only partly sent because the socket buffer is full")
 
 
 class Heartbeat:
-    """Sends and receives heartbeats until `leave` or the first failure, which it reports to all peers at once.
+    """Exchange heartbeats until `leave` is called or a failure occurs, and relay that failure to all peers.
 
-    failure: that first failure. left: the peers that have left without an error. on_change is called, in the
-    heartbeat's thread, after either has changed.
+    The heartbeat thread calls `on_change` whenever one of the attributes changes.
+
+    Attributes:
+        failure: The first failure, or None.
+        left: Peers that have closed their transport cleanly.
     """
 
     def __init__(
@@ -70,15 +73,15 @@ class Heartbeat:
         self._thread.start()
 
     def reason(self, peer: int, timeout_s: float) -> CommError | None:
-        """Why the peer's data has ended, if because of a failure: the reason may arrive after the end of the data."""
+        """Wait up to `timeout_s` for the failure behind a closed data channel. Return None if none is reported."""
         deadline = time.monotonic() + timeout_s
-        while self.failure is None and peer not in self.left and (rest := deadline - time.monotonic()) > 0:
-            self._changed.wait(rest)
+        while self.failure is None and peer not in self.left and (remaining_s := deadline - time.monotonic()) > 0:
+            self._changed.wait(remaining_s)
             self._changed.clear()
         return self.failure
 
     def fail(self, error: CommError, reason: str) -> None:
-        """From any thread: end with this error, and tell the peers the reason."""
+        """Record `error` as the failure and send `reason` to all peers. Thread-safe."""
         self._fail(error, ControlFrame(Control.ABORT, self._rank, reason))
         self._stop.set()
 
@@ -111,7 +114,7 @@ class Heartbeat:
             alarm = min([beat, *(peer.seen + self._timeout_s for peer in self._peers.values())])
             ready = self._selector.select(max(0.0, alarm - time.monotonic()))
             now = time.monotonic()
-            self._discount(now - before - 2 * interval)
+            self._discount_suspension(now - before - 2 * interval)
             before = now
             for key, _ in ready:
                 if key.data is not None:
@@ -119,12 +122,12 @@ class Heartbeat:
             if now >= beat:
                 beat = now + interval
                 self._send(ControlFrame(Control.HEARTBEAT))
-            self._find_silent(now)
+            self._check_timeouts(now)
         self._send(self._last)
 
-    def _discount(self, gap: float) -> None:
+    def _discount_suspension(self, gap: float) -> None:
         if gap > 0:
-            log.warning("rank %d did not run for %.1f s", self._rank, gap)
+            log.warning("rank %d was suspended for %.1f s", self._rank, gap)
             for peer in self._peers.values():
                 peer.seen += gap
 
@@ -138,17 +141,17 @@ class Heartbeat:
                     self._notify()
                     return
                 if frame.kind is Control.ABORT:
-                    source = "" if frame.culprit == peer.rank else f" (told by rank {peer.rank})"
+                    source = "" if frame.culprit == peer.rank else f" (reported by rank {peer.rank})"
                     reason = f"rank {frame.culprit} failed: {frame.text}{source}"
                     self._fail(PeerAborted(reason, rank=self._rank, peer=peer.rank, culprit=frame.culprit), frame)
                     return
         except (OSError, FrameError) as error:
-            self._lose(peer, str(error))
+            self._mark_lost(peer, str(error))
 
-    def _find_silent(self, now: float) -> None:
+    def _check_timeouts(self, now: float) -> None:
         for peer in list(self._peers.values()):
             if now >= peer.seen + self._timeout_s:
-                self._lose(peer, f"no sign of life for {now - peer.seen:.1f} s")
+                self._mark_lost(peer, f"no heartbeat for {now - peer.seen:.1f} s")
 
     def _send(self, frame: ControlFrame) -> None:
         data = memoryview(frame.pack())
@@ -158,9 +161,9 @@ class Heartbeat:
             except OSError as error:
                 self._receive(peer)  # it may have sent a last frame before
                 if peer.rank in self._peers:
-                    self._lose(peer, str(error))
+                    self._mark_lost(peer, str(error))
 
-    def _lose(self, peer: _Peer, why: str) -> None:
+    def _mark_lost(self, peer: _Peer, why: str) -> None:
         error = PeerLost(f"lost rank {peer.rank}: {why}", rank=self._rank, peer=peer.rank)
         self._fail(error, ControlFrame(Control.ABORT, peer.rank, why))
 

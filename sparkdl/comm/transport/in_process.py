@@ -33,7 +33,15 @@ T = TypeVar("T")
 
 
 def in_process_group(size: int, options: TransportOptions | None = None) -> list[Transport]:
-    """Returns the transports of `size` ranks, each for a thread. Of the time-outs only operation_timeout_s applies."""
+    """Create connected transports for the threads of one process.
+
+    Args:
+        size: Number of ranks.
+        options: Transport options, of which only `operation_timeout_s` applies.
+
+    Returns:
+        One transport per rank, in rank order.
+    """
     options = options or TransportOptions()
     group = _Group(size)
     return [InProcessTransport(group, rank, options) for rank in range(size)]
@@ -45,21 +53,21 @@ class _Message(NamedTuple):
 
 
 class _Pair:
-    """Messages from one rank to another, and their receipts. None wakes the thread that waits for either."""
+    """Queues of messages and acknowledgements from one rank to another. A None entry wakes a blocked reader."""
 
     def __init__(self) -> None:
         self.messages: queue.SimpleQueue[_Message | None] = queue.SimpleQueue()
         self.receipts: queue.SimpleQueue[int | None] = queue.SimpleQueue()
-        self.sent = self.received = self.receipted = 0
+        self.sent = self.received = self.acknowledged = 0
 
 
 class _Group:
-    """The pairs, by sender and receiver, and the first failure."""
+    """State shared by all ranks: the queues for each (sender, receiver) pair, and the first failure."""
 
     def __init__(self, size: int) -> None:
         self.size = size
         self.pairs = {(a, b): _Pair() for a in range(size) for b in range(size)}
-        self.news = [threading.Event() for _ in range(size)]  # by receiver
+        self.arrived = [threading.Event() for _ in range(size)]  # by receiver
         self.failure: CommError | None = None
         self._lock = threading.Lock()
 
@@ -69,14 +77,14 @@ class _Group:
         for pair in self.pairs.values():
             pair.messages.put(None)
             pair.receipts.put(None)
-        for event in self.news:
+        for event in self.arrived:
             event.set()
 
     def leave(self, rank: int) -> None:
         for peer in range(self.size):
             self.pairs[rank, peer].messages.put(None)
             self.pairs[peer, rank].receipts.put(None)
-            self.news[peer].set()
+            self.arrived[peer].set()
 
 
 class InProcessTransport(Transport):
@@ -94,7 +102,7 @@ class InProcessTransport(Transport):
         message = _Message(Header.of(pair.sent, tag, buf), buf)
         pair.sent += 1
         pair.messages.put(message)
-        self._group.news[peer].set()
+        self._group.arrived[peer].set()
         return _Send(self, peer, message)
 
     def recv(self, peer: int, tag: int, out: Array) -> None:
@@ -105,15 +113,15 @@ class InProcessTransport(Transport):
 
     def wait_any(self, peers: Sequence[int], timeout_s: float | None = None) -> int | None:
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
-        news = self._group.news[self.rank]
+        arrived = self._group.arrived[self.rank]
         while True:
             self._check("wait_any", peers[0], 0, NO_DATA)
-            news.clear()  # whatever comes after this look sets it again
-            found = next((peer for peer in peers if not self._group.pairs[peer, self.rank].messages.empty()), None)
-            rest = None if deadline is None else deadline - time.monotonic()
-            if found is not None or (rest is not None and rest <= 0):
-                return found
-            news.wait(rest)
+            arrived.clear()  # clear before checking, so that no message is missed
+            ready = next((peer for peer in peers if not self._group.pairs[peer, self.rank].messages.empty()), None)
+            remaining_s = None if deadline is None else deadline - time.monotonic()
+            if ready is not None or (remaining_s is not None and remaining_s <= 0):
+                return ready
+            arrived.wait(remaining_s)
 
     def subgroup_arena(self, ranks: Sequence[int]) -> None:
         return None  # threads can read each other's memory anyway
@@ -134,10 +142,10 @@ class InProcessTransport(Transport):
     def wait_for(self, peer: int, message: _Message) -> None:
         """Return when peer has copied the message."""
         pair, header = self._group.pairs[self.rank, peer], message.header
-        while pair.receipted <= header.sequence:
+        while pair.acknowledged <= header.sequence:
             self._check("isend", peer, header.tag, message.buf)
             self._take(pair.receipts, "isend", peer, header.tag, message.buf)
-            pair.receipted += 1
+            pair.acknowledged += 1
 
     def _receive(self, verb: str, peer: int, tag: int, out: Array, use: Callable[[Array], None]) -> None:
         self._check(verb, peer, tag, out)
@@ -148,7 +156,7 @@ class InProcessTransport(Transport):
         if message.header != expected:
             reason = f"rank {self.rank} expects {expected}, rank {peer} sent {message.header}"
             operation = operation_text(verb, peer, tag, out)
-            raise self._broken_by(MessageMismatch(reason, rank=self.rank, peer=peer, operation=operation))
+            raise self._fail(MessageMismatch(reason, rank=self.rank, peer=peer, operation=operation))
         use(message.buf)
         pair.receipts.put(expected.sequence)
 
@@ -157,10 +165,12 @@ class InProcessTransport(Transport):
             raise copy.copy(self._broken)
         check_buffer(self.rank, self.size, peer, buf, write=verb != "isend")
         if self._group.failure is not None:
-            raise self._broken_by(self._aborted(self._group.failure, peer, operation_text(verb, peer, tag, buf), 0.0))
+            raise self._fail(
+                self._build_abort_error(self._group.failure, peer, operation_text(verb, peer, tag, buf), 0.0)
+            )
 
     def _take(self, source: queue.SimpleQueue[T | None], verb: str, peer: int, tag: int, buf: Array) -> T:
-        """The next item; raises when the group has failed, the peer has left, or the deadline has passed."""
+        """Return the next queue item. Raise CommError if the group fails, the peer leaves or time runs out."""
         start = time.monotonic()
         kind: type[CommError] = PeerLost
         reason = f"lost rank {peer}: it has closed its transport"
@@ -169,18 +179,18 @@ class InProcessTransport(Transport):
             if item is not None:
                 return item
         except queue.Empty:
-            kind, reason = OperationTimeout, f"nothing moves, though rank {peer} is alive"
+            kind, reason = OperationTimeout, f"timed out without progress, although rank {peer} is alive"
         operation, elapsed_s = operation_text(verb, peer, tag, buf), time.monotonic() - start
         if self._group.failure is not None:
-            raise self._broken_by(self._aborted(self._group.failure, peer, operation, elapsed_s))
-        raise self._broken_by(kind(reason, rank=self.rank, peer=peer, operation=operation, elapsed_s=elapsed_s))
+            raise self._fail(self._build_abort_error(self._group.failure, peer, operation, elapsed_s))
+        raise self._fail(kind(reason, rank=self.rank, peer=peer, operation=operation, elapsed_s=elapsed_s))
 
-    def _aborted(self, first: CommError, peer: int, operation: str, elapsed_s: float) -> PeerAborted:
+    def _build_abort_error(self, first: CommError, peer: int, operation: str, elapsed_s: float) -> PeerAborted:
         reason, culprit = f"rank {first.culprit} failed: {first.reason}", first.culprit
         return PeerAborted(reason, rank=self.rank, peer=peer, operation=operation, elapsed_s=elapsed_s, culprit=culprit)
 
-    def _broken_by(self, error: CommError) -> CommError:
-        """Leave because of the error, telling the others; returns it."""
+    def _fail(self, error: CommError) -> CommError:
+        """Mark the transport as failed, notify the other ranks and return `error`."""
         self._broken = error
         self._group.fail(error)
         return error

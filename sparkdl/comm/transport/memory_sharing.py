@@ -1,9 +1,8 @@
-"""Sets up shared memory between ranks, over a connection that is authenticated already.
+"""Set up shared memory between ranks over an authenticated connection.
 
-One rank creates an anonymous memory file with a random token in it and sends its process and descriptor; the other
-opens the file through /proc and checks the token. That succeeds only where both have the same kernel, processes and
-user, whatever the names of their hosts; elsewhere the ranks use TCP. The file has no name: a killed process leaves
-nothing behind, and /dev/shm does not limit its size.
+One rank creates an anonymous memory file (memfd) that contains a random token. The others open it through /proc and
+check the token, which succeeds only with the same kernel, PID namespace and user, regardless of host names. The file
+has no name, so a killed process leaks nothing and /dev/shm does not limit its size.
 """
 
 from __future__ import annotations
@@ -34,16 +33,15 @@ _TOKEN_BYTES = 32
 _TOKEN_AT = CONTROL_BYTES - _TOKEN_BYTES  # the end of the control page, far from its counters
 _OFFER = struct.Struct(f"<qqqq{_TOKEN_BYTES}s")  # process, descriptors of memory and wake event, bytes, token
 _ANSWER = struct.Struct("<?qq")  # accepted, process, descriptor of the wake event
-_INVITATION = struct.Struct(f"<1024s{_TOKEN_BYTES}s")  # path of the file, token
 
 
 def can_share() -> bool:
-    """Whether this machine supports it: Linux, and a processor that keeps stores in order (see `shared_memory`)."""
+    """Return whether shared-memory channels are supported. They need Linux and x86-64 store ordering."""
     return hasattr(os, "memfd_create") and platform.machine() == "x86_64"
 
 
 def host_id() -> str:
-    """Identifies this boot of this kernel, and this container by its networks and processes. Empty if unknown."""
+    """Return an id for this kernel boot and its network and PID namespaces, or "" if it is unavailable."""
     try:
         boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         return "/".join([boot_id, *(str(os.stat(f"/proc/self/ns/{kind}").st_ino) for kind in ("net", "pid"))])
@@ -52,7 +50,7 @@ def host_id() -> str:
 
 
 def offer_memory(ring_bytes: int, wake_event: WakeEvent) -> Sharing:
-    """The side that creates the memory."""
+    """Create a shared-memory channel and offer it during a handshake. The result is None on failure."""
     size, token = CONTROL_BYTES + 2 * ring_bytes, secrets.token_bytes(_TOKEN_BYTES)
     descriptor, memory = _new_memory(size, token)
     try:
@@ -71,7 +69,7 @@ def offer_memory(ring_bytes: int, wake_event: WakeEvent) -> Sharing:
 
 
 def accept_memory(wake_event: WakeEvent) -> Sharing:
-    """The side that opens the memory."""
+    """Open the shared-memory channel that the peer offers during a handshake. The result is None on failure."""
     process, descriptor, peer_event, size, token = _OFFER.unpack((yield b"", _OFFER.size))
     channel = None
     with suppress(OSError, ValueError):
@@ -99,12 +97,13 @@ def common_memory(
 ) -> mmap.mmap | None:
     """Map `size` bytes into all `members`, which call this together. If any of them fails, all get None."""
     first, *others = members
+    record = struct.Struct(f"<{4096 if on_disk else 32}s{_TOKEN_BYTES}s")  # path of the file, token
     success = np.ones(1, np.uint8)
     if t.rank == first:
         token = secrets.token_bytes(_TOKEN_BYTES)
         with ExitStack() as stack:
             path, memory = _create_file(stack, size, token, on_disk)
-            invitation = np.frombuffer(_INVITATION.pack(os.fsencode(path), token), np.uint8)
+            invitation = np.frombuffer(record.pack(os.fsencode(path), token), np.uint8)
             for send in [t.isend(peer, tag, invitation) for peer in others]:
                 send.wait()
             answers = np.empty(len(others), np.uint8)
@@ -114,9 +113,9 @@ def common_memory(
         for send in [t.isend(peer, tag, success) for peer in others]:
             send.wait()
     else:
-        invitation = np.empty(_INVITATION.size, np.uint8)
+        invitation = np.empty(record.size, np.uint8)
         t.recv(first, tag, invitation)
-        name, token = _INVITATION.unpack(invitation.tobytes())
+        name, token = record.unpack(invitation.tobytes())
         memory = _map(os.fsdecode(name.rstrip(b"\0")), token, size)
         success[0] = memory is not None
         t.isend(first, tag, success).wait()
@@ -147,7 +146,7 @@ def _proc_path(process: int, descriptor: int) -> str:
 
 
 def _new_memory(size: int, token: bytes) -> tuple[int, mmap.mmap | None]:
-    """A memory file and its mapping; (-1, None), which the other side cannot open, where the kernel refuses."""
+    """Create an anonymous memory file and return (descriptor, mapping), or (-1, None) on failure."""
     try:
         descriptor = os.memfd_create("sparkdl")
     except (OSError, AttributeError):  # AttributeError: not Linux
@@ -170,7 +169,7 @@ def _open_memory(process: int, descriptor: int, size: int, token: bytes, peer_ev
 
 
 def _map(path: str, token: bytes, size: int) -> mmap.mmap | None:
-    """Another process's memory file, if it can be opened and has the token in it."""
+    """Map another process's file. Return None if it cannot be opened or does not contain `token`."""
     with suppress(OSError, ValueError):  # ValueError where the file is shorter
         opened = _open(path, os.O_RDWR)
         try:
@@ -183,10 +182,10 @@ def _map(path: str, token: bytes, size: int) -> mmap.mmap | None:
 
 
 def _open(path: str, flags: int) -> int:
-    """Another process's memory file (to read and write) or pipe (to write); OSError where there is no such thing."""
+    """Open another process's pipe (O_WRONLY) or memory file, after checking its file type."""
     is_kind = stat.S_ISFIFO if flags == os.O_WRONLY else stat.S_ISREG
     if not is_kind(os.stat(path).st_mode):
-        raise FileNotFoundError(f"{path} is something else")
+        raise FileNotFoundError(f"{path} is not the expected shared-memory file or pipe")
     return os.open(path, flags | os.O_NONBLOCK)
 
 

@@ -33,7 +33,7 @@ from sparkdl.errors import InvalidValueError
 
 __all__ = ["Mesh"]
 
-MAX_SLEEP_S = 0.25  # checking the channels now and then costs nothing, and makes up for a wake event that was lost
+MAX_SLEEP_S = 0.25  # poll at least this often, in case a wake-up was lost
 REASON_S = 1.0  # how long the reason for a closed data channel may take to arrive
 
 
@@ -60,7 +60,9 @@ class Mesh(Transport):
         self._senders: dict[int, Channel] = {}  # peers with sends that are not complete
         self._broken: CommError | None = None
         self._heartbeat = Heartbeat(rank, control, options.timeout_s, wake_event.set)
-        self._near = {peer: channel for peer, channel in channels.items() if isinstance(channel, SharedMemoryChannel)}
+        self._local_channels = {
+            peer: channel for peer, channel in channels.items() if isinstance(channel, SharedMemoryChannel)
+        }
         self._arenas: dict[tuple[int, ...], Arena] = {}  # by the ranks of their process groups
         self.arena = self.subgroup_arena(range(self.size))
 
@@ -68,15 +70,15 @@ class Mesh(Transport):
         wait = self._begin("isend", peer, tag, buf)
         header = Header.of(self._sent[peer], tag, buf)
         self._sent[peer] += 1
-        self.sent_bytes += 0 if peer in self._near else buf.nbytes
+        self.sent_bytes += 0 if peer in self._local_channels else buf.nbytes
         channel = self._channels[peer]
         try:
-            task = channel.send(header, buf)
+            transfer = channel.send(header, buf)
         except ChannelClosed as error:
-            raise self._lost(wait, peer, error) from error
-        if not task.done:
+            raise self._handle_closed_channel(wait, peer, error) from error
+        if not transfer.done:
             self._senders[peer] = channel
-        return _Send(self, task, wait)
+        return _Send(self, transfer, wait)
 
     def recv(self, peer: int, tag: int, out: Array) -> None:
         self._receive("recv", peer, tag, out, None)
@@ -85,23 +87,23 @@ class Mesh(Transport):
         self._receive("recv_reduce", peer, tag, out, op)
 
     def wait_any(self, peers: Sequence[int], timeout_s: float | None = None) -> int | None:
-        self._check_whole()
+        self._check_open()
         wait = _Wait("wait_any", peers[0], 0, NO_DATA)
         deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
         while True:
             self._check_health(wait)
-            found = next((peer for peer in peers if self._channels[peer].news), None)
-            rest = deadline - time.monotonic()
-            if found is not None or rest <= 0:
-                return found
+            ready = next((peer for peer in peers if self._channels[peer].readable), None)
+            remaining_s = deadline - time.monotonic()
+            if ready is not None or remaining_s <= 0:
+                return ready
             if not (self._senders and self._push(wait)):
-                self._sleep({channel: True for peer, channel in self._channels.items() if peer in peers}, rest)
+                self._sleep({channel: True for peer, channel in self._channels.items() if peer in peers}, remaining_s)
 
     def subgroup_arena(self, ranks: Sequence[int]) -> Arena:
         group = tuple(ranks)
         if group not in self._arenas:
-            wake = {peer: channel.wake for peer, channel in self._near.items()}
-            self._arenas[group] = Arena(self.rank, group, wake, self._complete_arrival, self._mismatch)
+            wake = {peer: channel.wake for peer, channel in self._local_channels.items()}
+            self._arenas[group] = Arena(self.rank, group, wake, self._complete_arrival, self._handle_mismatch)
         return self._arenas[group]
 
     def abort(self, reason: str) -> None:
@@ -124,20 +126,20 @@ class Mesh(Transport):
             raise self._fail(MessageMismatch, wait, reason) from error
 
     def _complete_arrival(self, arrival: Arrival, tag: int, vec: Array) -> None:
-        """Complete a wait in an arena."""
-        self._check_whole()
+        """Block until all members of a shared-memory arena have reached a stage."""
+        self._check_open()
         arrival.step()
         if not arrival.done:
             wait = _Wait("share", arrival.peer, tag, vec, arrival)
             self._check_health(wait)
             self.complete(arrival, wait)
 
-    def _mismatch(self, peer: int, expected: Header, found: Unexpected, tag: int, vec: Array) -> CommError:
-        reason = f"rank {self.rank} expects {expected}, rank {peer} sent {found}"
+    def _handle_mismatch(self, peer: int, expected: Header, received: Unexpected, tag: int, vec: Array) -> CommError:
+        reason = f"rank {self.rank} expects {expected}, rank {peer} sent {received}"
         return self._fail(MessageMismatch, _Wait("share", peer, tag, vec), reason)
 
     def _begin(self, verb: str, peer: int, tag: int, buf: Array) -> _Wait:
-        self._check_whole()
+        self._check_open()
         check_buffer(self.rank, self.size, peer, buf, write=verb != "isend")
         if peer not in self._channels:
             raise InvalidValueError(
@@ -147,20 +149,20 @@ class Mesh(Transport):
         self._check_health(wait)
         return wait
 
-    def complete(self, task: Transfer, wait: _Wait) -> None:
-        """Advance a transfer, and the sends to all peers, until it is done; sleep while nothing moves."""
-        self._check_whole()
-        while not task.done:
+    def complete(self, transfer: Transfer, wait: _Wait) -> None:
+        """Advance a transfer and all pending sends until the transfer is done, sleeping while they are blocked."""
+        self._check_open()
+        while not transfer.done:
             try:
-                moved = task.step()
+                moved = transfer.step()
                 if self._senders:
                     moved |= self._push(wait)
                 if moved:
                     wait.idle_since = 0.0
                 else:
-                    self._idle(task, wait)
+                    self._idle(transfer, wait)
             except ChannelClosed as error:
-                raise self._lost(wait, wait.peer, error) from error
+                raise self._handle_closed_channel(wait, wait.peer, error) from error
 
     def _push(self, wait: _Wait) -> bool:
         moved = False
@@ -168,12 +170,12 @@ class Mesh(Transport):
             try:
                 moved |= channel.push()
             except ChannelClosed as error:
-                raise self._lost(wait, peer, error) from error
+                raise self._handle_closed_channel(wait, peer, error) from error
             if not channel.sending:
                 del self._senders[peer]
         return moved
 
-    def _idle(self, task: Transfer, wait: _Wait) -> None:
+    def _idle(self, transfer: Transfer, wait: _Wait) -> None:
         now = time.monotonic()
         wait.start = wait.start or now
         wait.idle_since = wait.idle_since or now
@@ -181,63 +183,63 @@ class Mesh(Transport):
             os.sched_yield()  # where ranks outnumber processors, the one waited for may need this one
             return
         self._check_health(wait)
-        if self._check_peer(task, wait):
+        if self._check_peer(transfer, wait):
             return
-        rest = wait.start + self._operation_timeout_s - now
-        if rest <= 0:
-            raise self._fail(OperationTimeout, wait, f"nothing moves, though rank {wait.peer} is alive")
+        remaining_s = wait.start + self._operation_timeout_s - now
+        if remaining_s <= 0:
+            raise self._fail(OperationTimeout, wait, f"timed out without progress, although rank {wait.peer} is alive")
         awaited = wait.arrival or self._channels[wait.peer]
-        self._sleep({awaited: wait.verb != "isend"}, rest)
+        self._sleep({awaited: wait.verb != "isend"}, remaining_s)
 
-    def _sleep(self, awaited: Mapping[Arrival | Channel, bool], rest: float) -> None:
-        """Sleep until one of them (True: to be read from) or a send can go on, or the wake event is set."""
+    def _sleep(self, awaited: Mapping[Arrival | Channel, bool], remaining_s: float) -> None:
+        """Sleep until an awaited channel or a pending send is ready. `awaited` maps to True for reading."""
         poller = select.poll()
         poller.register(self._wake_event, select.POLLIN)
         watched: dict[Arrival | Channel, bool] = dict.fromkeys(self._senders.values(), False)
         watched.update(awaited)
         asleep = [each.watch(poller, reading) for each, reading in watched.items()]
         if all(asleep):
-            for descriptor, _ in poller.poll(min(rest, MAX_SLEEP_S) * 1e3):
+            for descriptor, _ in poller.poll(min(remaining_s, MAX_SLEEP_S) * 1e3):
                 if descriptor == self._wake_event.fileno():
                     self._wake_event.clear()
 
-    def _check_peer(self, task: Transfer, wait: _Wait) -> bool:
-        """Raise an error if the peer has left, or is at another operation than this rank.
+    def _check_peer(self, transfer: Transfer, wait: _Wait) -> bool:
+        """Raise CommError if the peer has left or is in a different operation.
 
-        What it did before that is visible first, so the transfer is advanced once more; returns whether that moved.
+        The peer may have sent data just before, so the transfer is polled once more first. Return whether it advanced.
         """
         if wait.arrival is None:
             if wait.verb == "isend" or not any(arena.waits_ahead(wait.peer) for arena in self._arenas.values()):
                 return False
-            if task.step():
+            if transfer.step():
                 return True
             reason = f"rank {self.rank} expects a message, rank {wait.peer} is in an operation in shared memory"
             raise self._fail(MessageMismatch, wait, reason)
         if not self._senders:
             wait.arrival.arena.note_waiting()
         peer = wait.peer = wait.arrival.peer
-        found = self._near[peer].peek()
-        if found is None and peer not in self._heartbeat.left:
+        unexpected = self._local_channels[peer].peek()
+        if unexpected is None and peer not in self._heartbeat.left:
             return False
-        if task.step():
+        if transfer.step():
             return True
-        if found is None:
-            raise self._lost(wait, peer, ChannelClosed("connection closed by the peer"))
-        raise self._mismatch(peer, wait.arrival.arena.begun, found, wait.tag, wait.buf)
+        if unexpected is None:
+            raise self._handle_closed_channel(wait, peer, ChannelClosed("connection closed by the peer"))
+        raise self._handle_mismatch(peer, wait.arrival.arena.begun, unexpected, wait.tag, wait.buf)
 
-    def _check_whole(self) -> None:
+    def _check_open(self) -> None:
         if self._broken is not None:
             raise copy.copy(self._broken)
 
     def _check_health(self, wait: _Wait) -> None:
-        found = self._heartbeat.failure
-        if found is not None:
-            raise self._fail(type(found), wait, found.reason, found.culprit) from found
+        failure = self._heartbeat.failure
+        if failure is not None:
+            raise self._fail(type(failure), wait, failure.reason, failure.culprit) from failure
 
-    def _lost(self, wait: _Wait, peer: int, error: ChannelClosed) -> CommError:
-        found = self._heartbeat.reason(peer, REASON_S)
-        if found is not None:
-            return self._fail(type(found), wait, found.reason, found.culprit)
+    def _handle_closed_channel(self, wait: _Wait, peer: int, error: ChannelClosed) -> CommError:
+        failure = self._heartbeat.reason(peer, REASON_S)
+        if failure is not None:
+            return self._fail(type(failure), wait, failure.reason, failure.culprit)
         why = "it has closed its transport" if peer in self._heartbeat.left else str(error)
         return self._fail(PeerLost, wait, f"lost rank {peer}: {why}", peer)
 
@@ -261,7 +263,7 @@ class Mesh(Transport):
 
 @dataclass(slots=True)
 class _Wait:
-    """An operation, as errors name it, and since when it waits (0: not yet)."""
+    """A blocking operation's description for error messages, and the times at which it began to wait (0: not yet)."""
 
     verb: str
     peer: int
@@ -273,13 +275,13 @@ class _Wait:
 
 
 class _Send:
-    """A send of the mesh."""
+    """A pending send on a `Mesh`."""
 
-    __slots__ = ("_mesh", "_task", "_wait")
+    __slots__ = ("_mesh", "_transfer", "_wait")
 
-    def __init__(self, mesh: Mesh, task: Transfer, wait: _Wait) -> None:
-        self._mesh, self._task, self._wait = mesh, task, wait
+    def __init__(self, mesh: Mesh, transfer: Transfer, wait: _Wait) -> None:
+        self._mesh, self._transfer, self._wait = mesh, transfer, wait
 
     def wait(self) -> None:
-        if not self._task.done:
-            self._mesh.complete(self._task, self._wait)
+        if not self._transfer.done:
+            self._mesh.complete(self._transfer, self._wait)

@@ -1,4 +1,4 @@
-"""Counts what a rank sends."""
+"""A transport wrapper that counts sent messages and bytes."""
 
 from __future__ import annotations
 
@@ -12,9 +12,16 @@ __all__ = ["Metered"]
 
 
 class Metered(Transport):
-    """The same transport, with a count of the messages and bytes that this rank has sent through this object.
+    """Wrap a transport and count the traffic that this rank sends through the wrapper.
 
-    What ranks of one host reduce in shared memory is not sent, and not counted.
+    Collectives that run in shared memory send no messages and are not counted.
+
+    Args:
+        transport: Transport to wrap.
+
+    Attributes:
+        sent_messages: Number of messages sent.
+        sent_bytes: Total payload size of those messages.
     """
 
     def __init__(self, transport: Transport) -> None:

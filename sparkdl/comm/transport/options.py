@@ -1,4 +1,4 @@
-"""Options of transports."""
+"""Network options for the connections between ranks."""
 
 from __future__ import annotations
 
@@ -17,20 +17,27 @@ MIN_RING_BYTES = 4096
 
 @dataclass(frozen=True, kw_only=True)
 class TransportOptions:
-    """Deadlines, addresses and channels of the connections between ranks.
+    """Timeouts, addresses and encryption of the connections between ranks.
 
-    timeout_s: how long a peer may show no sign of life (heartbeat or data) before it counts as lost.
-    connect_timeout_s: how long the ranks may take to connect with one another.
-    operation_timeout_s: how long a live peer may keep one operation waiting.
-    port_range: (first, last) port to listen on, for firewalls; any free port by default.
-    interface, cidr: listen on this interface ("eth1"), or on the address inside this network ("10.1.0.0/16").
-    route_to: an address that every rank reaches, such as the driver's; ranks listen on the interface that leads there.
-    streams: TCP connections per pair of ranks; long messages are split over them.
-    shared_memory: use it between ranks on one host; ring_bytes is the size of its buffer for each direction. (Allreduce
-        in shared memory takes up to 24 MiB more for each host, however many ranks it has, and what `AllReducer.zeros`
-        allocates.)
-    tls: encrypt all connections between ranks, and theirs with the driver, which makes a certificate for the job.
-    tls_certificate, tls_key: PEM files on the driver to use instead, or their text.
+    Args:
+        timeout_s: Time without a heartbeat after which a peer is lost.
+        connect_timeout_s: Time allowed for running ranks to connect to each other.
+        operation_timeout_s: Time for which a live peer may block one send or receive.
+        start_timeout_s: Under dynamic allocation, the time to wait for the next worker to get a task slot.
+        port_range: First and last port to listen on, for firewalls. Defaults to any free port.
+        interface: Network interface to listen on, such as "eth1".
+        cidr: Network to listen in, such as "10.1.0.0/16". Cannot be combined with `interface`.
+        route_to: Listen on the interface that routes to this host. In a fit, it defaults to the driver.
+        streams: TCP connections per pair of ranks. Large messages are split across them.
+        shared_memory: Whether ranks on one host use shared memory. Allreduce then takes up to 24 MiB more per host,
+            plus the vectors of `AllReducer.zeros`.
+        ring_bytes: Size of the shared-memory ring buffer per pair of ranks and direction.
+        tls: Whether to encrypt all connections. By default, the driver generates a certificate for the job.
+        tls_certificate: Certificate to use instead, as a PEM file on the driver or as PEM text.
+        tls_key: Private key of that certificate, in the same form.
+
+    Raises:
+        ConfigError: If a value is out of range or options conflict.
     """
 
     timeout_s: float = 30.0
@@ -60,12 +67,12 @@ class TransportOptions:
             try:
                 ipaddress.ip_network(self.cidr, strict=False)
             except ValueError as error:
-                raise ConfigError(f"cidr must be a network as 10.1.0.0/16; got {self.cidr!r}") from error
+                raise ConfigError(f"cidr must be a network such as 10.1.0.0/16; got {self.cidr!r}") from error
         if self.interface is not None and self.cidr is not None:
             raise ConfigError(f"give interface={self.interface!r} or cidr={self.cidr!r}, not both")
         if (self.tls_certificate is None) != (self.tls_key is None) or (self.tls_key and not self.tls):
-            raise ConfigError("tls_certificate and tls_key belong together, and need tls = true")
+            raise ConfigError("tls_certificate and tls_key must be set together, with tls enabled")
         if not 1 <= self.streams <= MAX_STREAMS:
-            raise ConfigError(f"streams must lie in 1..{MAX_STREAMS}; got {self.streams}")
+            raise ConfigError(f"streams must be in 1..{MAX_STREAMS}; got {self.streams}")
         if self.ring_bytes < MIN_RING_BYTES or self.ring_bytes % 4096:
-            raise ConfigError(f"ring_bytes must be a multiple of 4096 and at least that; got {self.ring_bytes}")
+            raise ConfigError(f"ring_bytes must be a positive multiple of 4096; got {self.ring_bytes}")

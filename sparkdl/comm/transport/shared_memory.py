@@ -33,15 +33,18 @@ _HEAD, _TAIL, _ASLEEP, _CLOSED = range(0, 8 * _STEP, 2 * _STEP)  # words of side
 
 
 class SharedMemoryChannel(Channel):
-    """One peer over `memory`; `side` is 0 at one end and 1 at the other. It owns memory and the peer's `wake_end`."""
+    """A channel to one peer over shared `memory`, with `side` 0 at one end and 1 at the other.
+
+    It takes ownership of the mapping and of `wake_end`, the write end of the peer's wake event.
+    """
 
     def __init__(self, memory: mmap.mmap, side: int, wake_end: int) -> None:
         capacity = (len(memory) - CONTROL_BYTES) // 2
         rings = [memoryview(memory)[CONTROL_BYTES + i * capacity :][:capacity] for i in (0, 1)]
         self._memory, self._closed = memory, False
-        self._words = _Words(memoryview(memory)[:CONTROL_BYTES].cast("Q"), side, wake_end)
-        self._writer = _Writer(self._words, side, rings[side])
-        self._reader = _Reader(self._words, 1 - side, rings[1 - side])
+        self._page = _ControlPage(memoryview(memory)[:CONTROL_BYTES].cast("Q"), side, wake_end)
+        self._writer = _Writer(self._page, side, rings[side])
+        self._reader = _Reader(self._page, 1 - side, rings[1 - side])
 
     def send(self, header: Header, buf: Array) -> Transfer:
         task = _Outgoing(self._writer, header, buf)
@@ -61,53 +64,53 @@ class SharedMemoryChannel(Channel):
         return self._reader
 
     def peek(self) -> Unexpected | None:
-        """The next message, if one has arrived that is not being received yet."""
+        """Describe a waiting message for which no receive has started, or return None."""
         return self._reader.peek()
 
     def wake(self) -> None:
         """Set the peer's wake event."""
-        self._words.wake()
+        self._page.wake()
 
     @property
-    def news(self) -> bool:
+    def readable(self) -> bool:
         return self._reader.ready
 
     def watch(self, poller: select.poll, reading: bool) -> bool:
-        self._words.sleep()
+        self._page.sleep()
         return not ((reading and self._reader.ready) or (self.sending and self._writer.ready))
 
     def close(self) -> None:
         if not self._closed:
             self._closed = True
-            self._words.leave()
+            self._page.leave()
             self._writer.release()
             self._reader.release()
             with suppress(BufferError):  # a view in a traceback keeps the mapping until it goes itself
                 self._memory.close()
 
 
-class _Words:
-    """The control page: the counters, and for each side whether it sleeps or has left."""
+class _ControlPage:
+    """The control page, which holds the ring counters and each side's asleep and closed flags."""
 
     def __init__(self, words: memoryview, side: int, wake_end: int) -> None:
-        self._words, self._wake_end = words, wake_end
+        self._page, self._wake_end = words, wake_end
         self._mine, self._peers = side * _STEP, (1 - side) * _STEP
         self._fence = threading.Lock()  # taking it is an atomic exchange: no load moves ahead of an earlier store
 
     def load(self, word: int) -> int:
-        return self._words[word]
+        return self._page[word]
 
     @property
     def peer_left(self) -> bool:
-        return bool(self._words[_CLOSED + self._peers])
+        return bool(self._page[_CLOSED + self._peers])
 
     def publish(self, word: int, value: int) -> None:
         """Store a counter and wake the peer if it sleeps."""
-        self._words[word] = value
+        self._page[word] = value
         with self._fence:
-            asleep = self._words[_ASLEEP + self._peers]
+            asleep = self._page[_ASLEEP + self._peers]
         if asleep:
-            self._words[_ASLEEP + self._peers] = 0
+            self._page[_ASLEEP + self._peers] = 0
             self.wake()
 
     def wake(self) -> None:
@@ -115,14 +118,14 @@ class _Words:
 
     def sleep(self) -> None:
         """Ask to be woken; the counters must be checked once more before sleeping."""
-        self._words[_ASLEEP + self._mine] = 1
+        self._page[_ASLEEP + self._mine] = 1
         with self._fence:
             pass
 
     def leave(self) -> None:
         """Tell the peer that nothing more will be sent."""
         self.publish(_CLOSED + self._mine, 1)
-        self._words.release()
+        self._page.release()
         os.close(self._wake_end)
 
 
@@ -145,21 +148,21 @@ class _Outgoing:
 class _Writer:
     """The sending end of a ring."""
 
-    def __init__(self, words: _Words, direction: int, ring: memoryview) -> None:
+    def __init__(self, words: _ControlPage, direction: int, ring: memoryview) -> None:
         self.queue: deque[_Outgoing] = deque()
-        self._words, self._ring, self._capacity = words, ring, len(ring)
+        self._page, self._ring, self._capacity = words, ring, len(ring)
         self._head_at, self._tail_at = (at + direction * _STEP for at in (_HEAD, _TAIL))
         self._head = 0
 
     @property
     def ready(self) -> bool:
-        return self._words.peer_left or self._head - self._words.load(self._tail_at) < self._capacity
+        return self._page.peer_left or self._head - self._page.load(self._tail_at) < self._capacity
 
     def push(self) -> bool:
         """Write the next piece of the first message, if there is room."""
-        free = self._capacity - self._head + self._words.load(self._tail_at)
+        free = self._capacity - self._head + self._page.load(self._tail_at)
         if not free:
-            if self._words.peer_left:
+            if self._page.peer_left:
                 raise ChannelClosed("connection closed by the peer")
             return False
         message, ring = self.queue[0], self._ring
@@ -179,7 +182,7 @@ class _Writer:
         if message.at == len(message.data):
             message.done = True
             self.queue.popleft()
-        self._words.publish(self._head_at, self._head)
+        self._page.publish(self._head_at, self._head)
         return True
 
     def release(self) -> None:
@@ -189,15 +192,15 @@ class _Writer:
 class _Reader:
     """The receiving end of a ring: copies from it, or reduces directly from it."""
 
-    def __init__(self, words: _Words, direction: int, ring: memoryview) -> None:
-        self._words, self._ring, self._capacity = words, ring, len(ring)
+    def __init__(self, words: _ControlPage, direction: int, ring: memoryview) -> None:
+        self._page, self._ring, self._capacity = words, ring, len(ring)
         self._head_at, self._tail_at = (at + direction * _STEP for at in (_HEAD, _TAIL))
         self._tail = 0
         self.done = True
 
     @property
     def ready(self) -> bool:
-        return self._words.peer_left or self._words.load(self._head_at) != self._tail
+        return self._page.peer_left or self._page.load(self._head_at) != self._tail
 
     def begin(self, expected: Header, out: Array, op: Op | None) -> None:
         self._expected = expected.pack()
@@ -207,8 +210,8 @@ class _Reader:
         self.done = False
 
     def step(self) -> bool:
-        left = self._words.peer_left  # read first: what was written before it must still be found
-        available = self._words.load(self._head_at) - self._tail
+        left = self._page.peer_left  # read first: what was written before it must still be found
+        available = self._page.load(self._head_at) - self._tail
         if not available:
             if left:
                 raise ChannelClosed("connection closed by the peer")
@@ -224,11 +227,11 @@ class _Reader:
             self._take_piece(self._ring[start : start + count])
             self._tail += -(-count // _LINE) * _LINE
         self.done = self._at == len(self._bytes)
-        self._words.publish(self._tail_at, self._tail)
+        self._page.publish(self._tail_at, self._tail)
         return True
 
     def peek(self) -> Unexpected | None:
-        if not self.done or self._words.load(self._head_at) == self._tail:
+        if not self.done or self._page.load(self._head_at) == self._tail:
             return None
         return Unexpected.of(self._next_header())
 

@@ -11,16 +11,26 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
 
+from sparkdl.errors import SparkdlError
+
 __all__ = ["PlainStream", "Stream", "TlsStream", "stream_over"]
 
-PARTS = 10  # of a time-out
+PARTS = 10  # number of intervals into which a timeout is split
 KEEPALIVE_S = 60  # there may be no data for hours, and firewalls forget connections that are idle for some minutes
 
 Tls = Callable[[bool], ssl.SSLContext]  # makes the context of a connection, given server_side
 
 
+class _StreamTimeout(SparkdlError, TimeoutError):
+    """The socket did not become ready in time."""
+
+
+class _StreamClosed(SparkdlError, ConnectionResetError):
+    """The peer closed the connection."""
+
+
 class Stream(ABC):
-    """Reads and writes return the number of bytes moved, 0 where they would block, and raise OSError at the end."""
+    """A non-blocking byte stream. Reads and writes return a byte count, 0 if they would block, or raise OSError."""
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
@@ -32,12 +42,12 @@ class Stream(ABC):
         self._sock.close()
 
     def shut(self) -> None:
-        """End both directions, which wakes a thread that waits for the socket. It stays open until `close`."""
+        """Shut down both directions, which wakes any waiting thread. The socket stays open until `close`."""
         with suppress(OSError):  # it may have ended already
             self._sock.shutdown(socket.SHUT_RDWR)
 
     def limit_within_host(self, nbytes: int) -> None:
-        """Limit what is under way to a peer at this rank's own address to about nbytes."""
+        """Limit the send buffer to about `nbytes` if the peer is on the same host."""
         with suppress(OSError):  # if the peer has left already, the first message shows it
             if self._sock.getsockname()[0] == self._sock.getpeername()[0]:
                 self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, nbytes)
@@ -48,25 +58,24 @@ class Stream(ABC):
         return self._ready(selectors.EVENT_READ, 0.0)
 
     def wait(self, events: int, timeout_s: float) -> None:
-        """Return when the socket is ready for one of the selector events. Errors: TimeoutError.
+        """Wait until the socket is ready for one of the selector events, or raise TimeoutError.
 
-        It waits in parts, so that of a time in which this process itself stood still only one part counts: a peer that
-        was suspended together with it has the others to show that it is alive.
+        The wait is split into intervals, so that a suspension of this process uses up only one of them.
         """
         if not any(self._ready(events, timeout_s / PARTS) for _ in range(PARTS)):
-            raise TimeoutError("no answer in time")
+            raise _StreamTimeout(f"the peer did not respond within {max(timeout_s, 0):.3g} s")
 
     @abstractmethod
     def secure(self) -> int:
-        """Prepare the connection; returns the selector events to wait for before the next call, 0 when ready."""
+        """Advance connection setup, including TLS. Return the selector events to wait for, or 0 when ready."""
 
     @abstractmethod
     def read(self, *views: memoryview) -> int:
-        """Fill the views in turn, as far as bytes are there."""
+        """Read the available bytes into the views in order, and return their number."""
 
     @abstractmethod
     def write(self, *views: memoryview) -> int:
-        """Send the views in turn, as far as there is room."""
+        """Write as much of the views as the socket accepts, and return the number of bytes."""
 
     def _ready(self, events: int, timeout_s: float) -> bool:
         poller = select.poll()  # unlike select(), takes descriptors of any number
@@ -93,7 +102,7 @@ class PlainStream(Stream):
         except BlockingIOError:
             return 0
         if not count:
-            raise ConnectionResetError("connection closed by the peer")
+            raise _StreamClosed("connection closed by the peer")
         return count
 
     def write(self, *views: memoryview) -> int:
@@ -104,9 +113,9 @@ class PlainStream(Stream):
 
 
 class TlsStream(Stream):
-    """TLS, which has no scatter and gather. A read returns 0 only once the TLS layer is empty too.
+    """A TLS stream. A read returns 0 only when the TLS layer has no buffered data either.
 
-    context(server_side) makes the context; server_name is None on the side that listens.
+    `context(server_side)` creates the SSL context. `server_name` is None on the listening side.
     """
 
     def __init__(self, sock: socket.socket, context: Callable[[bool], ssl.SSLContext], server_name: str | None) -> None:
@@ -139,7 +148,7 @@ class TlsStream(Stream):
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             return 0
         if not count:
-            raise ConnectionResetError("connection closed by the peer")
+            raise _StreamClosed("connection closed by the peer")
         return count
 
     def write(self, *views: memoryview) -> int:
@@ -156,7 +165,7 @@ class TlsStream(Stream):
 
 
 def stream_over(sock: socket.socket, tls: Tls | None, server_name: str | None) -> Stream:
-    """Makes a socket non-blocking and returns a stream over it; server_name is None on the side that listens."""
+    """Wrap a socket in a non-blocking stream. `server_name` is None on the listening side."""
     sock.setblocking(False)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

@@ -1,4 +1,4 @@
-"""A process group within another one."""
+"""A process group made of some of the ranks of another transport."""
 
 from __future__ import annotations
 
@@ -12,10 +12,9 @@ __all__ = ["Subgroup"]
 
 
 class Subgroup(Transport):
-    """The same transport for the ranks `ranks` alone, which count from 0 here, in that order.
+    """A view of a transport that is restricted to `ranks`, renumbered from 0 in that order.
 
-    Those on one host share memory here too. Errors still name the ranks of the whole group. What ends this transport
-    ends the other.
+    Error messages use the parent's rank numbers. Closing or aborting the view also closes the parent.
     """
 
     def __init__(self, transport: Transport, ranks: Sequence[int]) -> None:
@@ -35,8 +34,8 @@ class Subgroup(Transport):
         self._transport.recv_reduce(self._ranks[peer], tag, out, op)
 
     def wait_any(self, peers: Sequence[int], timeout_s: float | None = None) -> int | None:
-        found = self._transport.wait_any([self._ranks[peer] for peer in peers], timeout_s)
-        return None if found is None else self._numbers[found]
+        ready = self._transport.wait_any([self._ranks[peer] for peer in peers], timeout_s)
+        return None if ready is None else self._numbers[ready]
 
     def subgroup_arena(self, ranks: Sequence[int]) -> Arena | None:
         return self._transport.subgroup_arena([self._ranks[rank] for rank in ranks])

@@ -1,8 +1,7 @@
-"""The TCP channel: messages are split over one or several streams and received directly into place.
+"""The TCP channel, which splits messages across streams and receives directly into the output array.
 
-Between hosts the sizes of the sockets' buffers are left to the kernel, which lets them grow with the traffic, up to
-several MiB; a size set here would switch that off, and many kernels would limit it to 208 KiB. Within a host long
-buffers only drive the data out of the caches: there the sender's is kept short.
+Between hosts, socket buffers are left to the kernel's autotuning: setting a size disables it and is often capped at 208
+KiB. Within a host the send buffer is kept small, because a large one only evicts data from the CPU caches.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ MIN_PART_BYTES = 64 * 1024  # for shorter parts another system call would cost m
 
 
 class TcpChannel(Channel):
-    """One peer over `streams`. Each stream carries, in order, its part of every message behind a header of its own."""
+    """A channel to one peer over TCP `streams`. Each stream carries one chunk of a message with its own header."""
 
     def __init__(self, streams: Sequence[Stream]) -> None:
         for stream in streams:
@@ -37,11 +36,11 @@ class TcpChannel(Channel):
 
     def send(self, header: Header, buf: Array) -> Transfer:
         data = buf.view(np.uint8).data
-        parts = _parts(buf.size, buf.itemsize, len(self._writers))
+        parts = _split_message(buf.size, buf.itemsize, len(self._writers))
         task = _Outgoing(self, len(parts))
         for index, (start, stop) in enumerate(parts):
             part = data[start * buf.itemsize : stop * buf.itemsize]
-            self._writers[index].queue.append(_Frame(_numbered(header, index).pack(), part, task))
+            self._writers[index].queue.append(_Frame(_with_stream_index(header, index).pack(), part, task))
         task.step()
         return task
 
@@ -53,14 +52,14 @@ class TcpChannel(Channel):
         return any(writer.queue for writer in self._writers)
 
     def expect(self, header: Header, out: Array, op: Op | None) -> Transfer:
-        parts = _parts(out.size, out.itemsize, len(self._readers))
+        parts = _split_message(out.size, out.itemsize, len(self._readers))
         for index, (start, stop) in enumerate(parts):
-            self._readers[index].begin(_numbered(header, index), out[start:stop], op)
+            self._readers[index].begin(_with_stream_index(header, index), out[start:stop], op)
         readers = self._readers[: len(parts)]
         return readers[0] if len(readers) == 1 else _Incoming(readers)
 
     @property
-    def news(self) -> bool:
+    def readable(self) -> bool:
         return self._writers[0].stream.readable
 
     def watch(self, poller: select.poll, reading: bool) -> bool:
@@ -77,20 +76,20 @@ class TcpChannel(Channel):
             writer.stream.close()
 
 
-def _numbered(header: Header, stream: int) -> Header:
-    """The header of a stream's part; the first stream's is the message's own, the only one of short messages."""
+def _with_stream_index(header: Header, stream: int) -> Header:
+    """Return the message header with the stream index in its flags."""
     return header._replace(flags=stream) if stream else header
 
 
-def _parts(count: int, itemsize: int, streams: int) -> list[tuple[int, int]]:
-    """[start, stop) of each stream's part of a message, the same at both ends; short messages have one part."""
+def _split_message(count: int, itemsize: int, streams: int) -> list[tuple[int, int]]:
+    """Return the [start, stop) range that each stream carries. Short messages use only the first stream."""
     if streams == 1 or count * itemsize < streams * MIN_PART_BYTES:
         return [(0, count)]
     return [(count * i // streams, count * (i + 1) // streams) for i in range(streams)]
 
 
 class _Outgoing:
-    """A send with the number of parts that are not written yet."""
+    """A pending send, with the number of its chunks that are still unwritten."""
 
     def __init__(self, channel: TcpChannel, parts: int) -> None:
         self._channel = channel
@@ -135,7 +134,7 @@ class _Writer:
 
 
 class _Reader:
-    """The receiving half of a stream: into out itself, or piece by piece into a buffer that is reduced into out."""
+    """The receiving half of a stream. It reads directly into the output, or via a scratch buffer when reducing."""
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream

@@ -1,4 +1,4 @@
-"""An event that wakes a thread which waits for sockets: set by its own heartbeat, and by peers that share memory."""
+"""A pollable event with which the heartbeat thread and shared-memory peers wake a waiting rank."""
 
 from __future__ import annotations
 
@@ -41,6 +41,6 @@ class WakeEvent:
 
 
 def set_event(write_end: int) -> None:
-    """Set the event of another rank, given its pipe's write end; a rank that has ended need not be woken."""
+    """Set a wake event through the write end of its pipe. Do nothing if its owner has exited."""
     with suppress(BlockingIOError, BrokenPipeError):  # a full pipe is readable already
         os.write(write_end, b"!")

@@ -10,6 +10,7 @@ from dataclasses import replace
 from sparkdl.backends.base import Peers, ScheduledPeers
 from sparkdl.backends.errors import InsufficientSlotsError
 from sparkdl.comm import TransportOptions
+from sparkdl.compiled import KernelStatus
 from sparkdl.distributed.driver.coordinator import GONE, Coordinator
 from sparkdl.distributed.driver.supervisor import GRACE_S, Abort, Action, Cancel, Finish, SendMessage, Supervisor
 from sparkdl.distributed.failure import Failure
@@ -140,6 +141,8 @@ class Launch:
             self._workers.places[rank] = f"{data['host']}, process {data['pid']}"
             if self._scheduled is not None and self._supervisor.all_connected:
                 self._scheduled.mark_connected()
+        elif kind == MessageKind.KERNELS:
+            self._workers.record_kernels(rank, KernelStatus(*(data[name] for name in KernelStatus._fields)))
         elif kind == MessageKind.USAGE:
             self._workers.note(rank, Usage(**{name: data[name] for name in Usage._fields}))
             if data["profile"] is not None:

@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import fields
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_type_hints
 
 from sparkdl._typing import Array
+from sparkdl.compiled import KernelStatus
 from sparkdl.train.profiling.usage import Usage
 from sparkdl.train.sparse.dirty_rows import CUT
 from sparkdl.train.state import COUNTERS, Run
@@ -32,6 +33,7 @@ __all__ = [
 class MessageKind(StrEnum):
     """The kind of a message. The comments name the values that it carries."""
 
+    KERNELS = "kernels"  # the fields of a `KernelStatus`; from every rank, before and after training
     HELLO = "hello"  # host, pid: the rank has connected
     STEPS = "steps"  # steps: counters and metrics of the updates since the last report; from rank 0
     USAGE = "usage"  # the fields of a `Usage`; profile, where updates were timed; from every rank, every few seconds
@@ -93,6 +95,7 @@ def report_schemas(state: Mapping[str, Array]) -> dict[str, MessageSchema]:
         ALIVE: MessageSchema(),
         GATHER: MessageSchema({"text": str}),
         MessageKind.HELLO: MessageSchema({"host": str, "pid": int}),
+        MessageKind.KERNELS: MessageSchema(get_type_hints(KernelStatus)),
         MessageKind.STEPS: MessageSchema({"steps": [{"run": _RUN, "logs": {str: float}}]}),
         MessageKind.USAGE: MessageSchema(dict.fromkeys(Usage._fields, float) | {"profile": _PROFILE}),
         MessageKind.STATE: MessageSchema(_STATE, state),

@@ -22,6 +22,7 @@ from sparkdl._typing import Array
 from sparkdl.backends.base import Endpoint, GroupId, Member, Remote
 from sparkdl.comm import CommError, Transport, TransportOptions, barrier
 from sparkdl.comm.transport.auth import Identity
+from sparkdl.compiled import kernel_status
 from sparkdl.data import Handle, ShardReader
 from sparkdl.distributed.context import BY_RANK, PeerMode, WorkerContext, WorkerSteps, split_own
 from sparkdl.distributed.failure import RankFailure
@@ -134,6 +135,7 @@ def _train(
             return transports
 
         context = WorkerContext(job.task, run, comm, worker, join, job.every_steps, own=own)
+        link.send(MessageKind.KERNELS, kernel_status()._asdict())
         steps = job.mode.steps(context)
         stack.push(partial(_close, steps))
         link.usage = lambda: context.usage(sum(transport.sent_bytes for transport in joined))
@@ -191,6 +193,7 @@ class _Reporter(Callback):
         if loop.run.step_in_epoch:
             self._send_state(MessageKind.STATE, self._steps.totals(loop.run.epoch_metrics), {})
         profile = None if loop.profile is None else loop.profile.to_dict()
+        self._link.send(MessageKind.KERNELS, kernel_status()._asdict())
         self._link.send(MessageKind.END, {"profile": profile})
 
     def _send_state(self, kind: MessageKind, metrics: Array, data: dict[str, Any]) -> None:

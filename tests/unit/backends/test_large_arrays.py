@@ -1,4 +1,4 @@
-"""Large arrays on their way to processes: a file that goes again, and no copy in the driver's memory."""
+"""Passing large arrays to worker processes through temporary files."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from sparkdl.backends import ProcessBackend, processes
 
 
 @pytest.mark.parametrize("least", [0, 1 << 30])
-def test_processes_read_what_is_shared(least: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shared_array_is_readable_and_its_file_is_removed(
+    least: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(processes, "IN_FILE_BYTES", least)
     monkeypatch.setattr(processes.tempfile, "tempdir", str(tmp_path))
     whole = np.arange(12.0).reshape(3, 4)

@@ -1,29 +1,30 @@
-"""What a client of Spark Connect does by itself, without a server."""
+"""The parts of the Spark Connect backend that need no server."""
 
 from __future__ import annotations
 
 import functools
 import operator
+import socket
 
 import numpy as np
 import pytest
 from pyspark.sql import SparkSession
 
 from sparkdl.backends.spark.connect import values as spark_connect_values
-from sparkdl.backends.spark.connect.backend import _add, _compute, _is_here, parse_size
+from sparkdl.backends.spark.connect.backend import _compute_leaves, _is_local_host, _sum_node, parse_size
 from sparkdl.backends.spark.connect.values import ConnectValue, decode_values, encode_value, share_by_connect
 from sparkdl.data import Handle
 from sparkdl.data.spark.handles import NOWHERE, handle_row
 
 
 @pytest.mark.parametrize("row_bytes", [7, 4 << 20])
-def test_values_come_back_from_rows_in_any_order(monkeypatch: pytest.MonkeyPatch, row_bytes: int) -> None:
+def test_values_are_reassembled_from_unordered_rows(monkeypatch: pytest.MonkeyPatch, row_bytes: int) -> None:
     monkeypatch.setattr(spark_connect_values, "ROW_BYTES", row_bytes)
     values = {source: np.arange(source * 5.0) for source in (3, 0, 12)}
     rows = [row for source, value in values.items() for row in encode_value(1, source, value)]
-    found = list(decode_values(reversed(rows)))
-    assert [source for source, _ in found] == [0, 3, 12]
-    assert all(np.array_equal(value, values[source]) for source, value in found)
+    decoded = list(decode_values(reversed(rows)))
+    assert [source for source, _ in decoded] == [0, 3, 12]
+    assert all(np.array_equal(value, values[source]) for source, value in decoded)
     assert (len(rows) > 3) == (row_bytes == 7)
 
 
@@ -33,16 +34,18 @@ def test_a_tree_adds_in_the_order_of_the_shards(fan_in: int) -> None:
     rows = [
         row
         for part in range(9)
-        for row in _compute(lambda handle: f"{handle.part} ", fan_in, iter([handle_row(NOWHERE._replace(part=part))]))
+        for row in _compute_leaves(
+            lambda handle: f"{handle.part} ", fan_in, iter([handle_row(NOWHERE._replace(part=part))])
+        )
     ]
     while len(rows) > fan_in:
         nodes = {row["node"][0].as_py() for row in rows}
         grouped = [[row for row in rows if row["node"][0].as_py() == node] for node in sorted(nodes, reverse=True)]
-        rows = [row for group in grouped for row in _add(operator.add, fan_in, iter(group))]
+        rows = [row for group in grouped for row in _sum_node(operator.add, fan_in, iter(group))]
     assert functools.reduce(operator.add, (value for _, value in decode_values(rows))) == "0 1 2 3 4 5 6 7 8 "
 
 
-def test_small_values_travel_with_the_code() -> None:
+def test_small_values_are_embedded_in_the_reference() -> None:
     session: SparkSession = None  # type: ignore[assignment]  # it would be asked to take a file
     for value in (np.arange(4), {"a": Handle}):
         shared: ConnectValue[object] = share_by_connect(session, value, 1000)
@@ -54,13 +57,14 @@ def test_small_values_travel_with_the_code() -> None:
         share_by_connect(session, np.arange(400), 1000)
 
 
-def test_sizes_as_spark_has_them() -> None:
+def test_spark_sizes_are_parsed() -> None:
     assert [parse_size(size) for size in ("0", "512m", "1g", "2 KB", "3b")] == [0, 512 << 20, 1 << 30, 2048, 3]
-    with pytest.raises(ValueError, match="'much' is no size"):
+    with pytest.raises(ValueError, match="got 'much'"):
         parse_size("much")
 
 
-def test_addresses_of_this_machine() -> None:
-    assert _is_here("localhost")
-    assert not _is_here("192.0.2.1")  # of nobody: RFC 5737
-    assert not _is_here("no-such-host.invalid")
+def test_only_addresses_of_this_machine_are_local(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert _is_local_host("localhost")
+    assert not _is_local_host("192.0.2.1")  # reserved for documentation; the check only binds locally
+    monkeypatch.setattr(socket, "getaddrinfo", functools.partial(socket.getaddrinfo, flags=socket.AI_NUMERICHOST))
+    assert not _is_local_host("no-such-host.invalid")

@@ -1,4 +1,4 @@
-"""What differs between ranks: gathered by name whatever its shape, and found again by rank."""
+"""Gathering per-rank state on rank 0 and indexing it by rank."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def gathered(own: Any) -> dict[str, Any]:
     return first
 
 
-def test_arrays_of_one_shape_are_rows() -> None:
+def test_equally_shaped_arrays_are_stacked() -> None:
     """As checkpoints of all versions have them."""
     state = gathered(lambda rank: {"b": np.full((2, 2), rank), "a": np.float32([rank]), "none": np.empty(0)})
     assert {name: (a.shape, str(a.dtype)) for name, a in state.items()} == {
@@ -35,14 +35,14 @@ def test_arrays_of_one_shape_are_rows() -> None:
     assert [rows.flat[0] for rows in own["b"]] == [0, 1, 2]
 
 
-def test_slices_of_different_lengths_stay_as_they_are() -> None:
+def test_differently_shaped_arrays_keep_their_shapes() -> None:
     own, _ = split_own(gathered(lambda rank: {"slice": np.full(rank + 1, float(rank)), "same": np.array([rank])}))
     assert len(own["slice"]) == len(own["same"]) == SIZE
     assert [own["slice"][rank].tolist() for rank in range(SIZE)] == [[0.0], [1.0, 1.0], [2.0, 2.0, 2.0]]
 
 
 @pytest.mark.parametrize("holder", range(SIZE))
-def test_what_one_rank_alone_has_is_found_at_its_place(holder: int) -> None:
+def test_array_of_a_single_rank_is_none_for_the_others(holder: int) -> None:
     own, _ = split_own(gathered(lambda rank: {"table": np.arange(4)} if rank == holder else {}))
     assert [None if a is None else a.tolist() for a in own["table"]] == [
         [0, 1, 2, 3] if rank == holder else None for rank in range(SIZE)

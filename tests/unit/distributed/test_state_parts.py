@@ -1,4 +1,4 @@
-"""A state in parts: what each rank gets, and how the driver puts together what they report, in whatever order."""
+"""Partitioning the training state over ranks and reassembling it on the driver."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def held(state: Run, part: int) -> dict[str, np.ndarray]:
     return {name: a for name, a in PARTS.take(part, state.state().arrays) if name != "metrics"}
 
 
-def test_every_rank_gets_its_own() -> None:
+def test_each_rank_gets_its_partition() -> None:
     left, right = held(run(1), 0), held(run(1), 1)
     assert left["params"].tolist() == [1, 4, 7, 10, 16, 17]  # buffers stand last
     assert right["params"].tolist() == [2, 3, 5, 6, 8, 9, 11, 12, 13, 14, 15]
@@ -49,7 +49,7 @@ def test_every_rank_gets_its_own() -> None:
     assert left["opt/t"].tolist() == right["opt/t"].tolist() == [1]
 
 
-def test_every_rank_gets_its_entries_of_all_memories() -> None:
+def test_residuals_are_partitioned_like_parameters() -> None:
     rows = {MEMORY: np.arange(30.0).reshape(2, 15), "strategy/own/memory/0/q": np.ones((2, 7))}
     (_, left), (_, other) = PARTS.take(0, rows)
     assert left.tolist() == [[0, 3, 6, 9], [15, 18, 21, 24]]
@@ -57,7 +57,7 @@ def test_every_rank_gets_its_entries_of_all_memories() -> None:
 
 
 @pytest.mark.parametrize("order", [*itertools.permutations(range(3)), (3, 2, 1, 0, 4), (0, 4, 1, 2, 3)])
-def test_a_state_counts_once_all_parts_are_there(order: tuple[int, ...]) -> None:
+def test_state_is_reported_once_all_partitions_arrive(order: tuple[int, ...]) -> None:
     here, there, count = run(1), run(2), len(order) - 1
     parts = PARTS if count == 4 else StateParts(PARTS.parts, PARTS.of_rank[:count])
     collector = PartCollector(parts, here)
@@ -80,11 +80,11 @@ def test_a_state_counts_once_all_parts_are_there(order: tuple[int, ...]) -> None
     assert collector.take(reports[0]) is None  # the next state begins anew
 
 
-def test_other_reports_pass_and_wrong_parts_do_not() -> None:
+def test_other_reports_pass_through_and_wrong_sizes_are_rejected() -> None:
     collector = PartCollector(StateParts(PARTS.parts, (0, 1)), run(1))
     steps = Report(0, Message(MessageKind.STEPS, {"steps": []}))
     assert collector.take(steps) is steps
     collector.take(Report(0, Message(MessageKind.PART, {}, held(run(1), 1))))
     collector.take(Report(1, Message(MessageKind.PART, {}, held(run(1), 1))))
-    with pytest.raises(TrainingError, match=r"a worker reports float64 \(11,\) for 6 float64"):
+    with pytest.raises(TrainingError, match=r"must have 6 float64 values; got float64 of shape \(11,\)"):
         collector.take(Report(0, Message(MessageKind.STATE)))

@@ -1,4 +1,4 @@
-"""When a launch ends, who is notified of a failure, and which rank is named as its cause. The test sets the clock."""
+"""The supervisor's decisions and root-cause analysis, on a simulated clock."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ from typing import Any
 
 import pytest
 
+from sparkdl.backends.base import StartProgress
+from sparkdl.backends.errors import DriverUnreachableError, InsufficientSlotsError
 from sparkdl.comm import CommError, PeerAborted, PeerLost, RendezvousError
 from sparkdl.data import ShardMissing
 from sparkdl.distributed.driver.coordinator import GONE
@@ -18,7 +20,7 @@ TIMEOUT_S, CONNECT_S = 30.0, 60.0
 JOB_ERROR = TrainingError("the job says so")
 
 
-class Launched:
+class SimulatedLaunch:
     """A launch whose clock the test moves on."""
 
     def __init__(self, size: int = 3, here: int | None = None) -> None:
@@ -52,12 +54,12 @@ class Launched:
 
 
 def lost(rank: int, culprit: int) -> CommError:
-    return PeerLost(f"lost rank {culprit}: no sign of life", rank=rank, peer=culprit)
+    return PeerLost(f"lost rank {culprit}: no heartbeat", rank=rank, peer=culprit)
 
 
 class TestEnd:
-    def test_it_is_over_once_the_job_and_all_connections_have_ended(self) -> None:
-        launch = Launched()
+    def test_launch_finishes_after_the_job_and_all_connections_end(self) -> None:
+        launch = SimulatedLaunch()
         for rank in range(3):
             launch.report(rank, MessageKind.END, profile=None)
         launch.supervisor.job_ended(None)
@@ -67,16 +69,16 @@ class TestEnd:
         assert launch.tick() == [Finish(None)]
 
     @pytest.mark.parametrize(("stop", "patience_s"), [(None, TIMEOUT_S + GRACE_S), ("enough", SETTLE_S)])
-    def test_a_connection_that_stays_open_is_not_waited_for_for_ever(self, stop: str | None, patience_s: float) -> None:
-        launch = Launched()
+    def test_wait_for_open_connections_is_bounded(self, stop: str | None, patience_s: float) -> None:
+        launch = SimulatedLaunch()
         launch.supervisor.job_ended(None)
         launch.tick(stop=stop)
         assert launch.tick(patience_s - 0.1, stop) == []
         assert launch.tick(0.2, stop) == [Finish(None)]
 
     @pytest.mark.parametrize("ends", [True, False])
-    def test_a_job_that_stays_when_all_ranks_are_done_is_cancelled_and_all_is_well(self, ends: bool) -> None:
-        launch = Launched()
+    def test_lingering_job_is_cancelled_without_failing_the_fit(self, ends: bool) -> None:
+        launch = SimulatedLaunch()
         for rank in range(3):
             launch.report(rank, MessageKind.END, profile=None)
             launch.gone(rank)
@@ -95,7 +97,7 @@ class TestEnd:
 class TestStopping:
     @pytest.mark.parametrize("kind", [MessageKind.STATE, MessageKind.EPOCH])
     def test_a_state_is_answered_once(self, kind: MessageKind) -> None:
-        launch = Launched()
+        launch = SimulatedLaunch()
         launch.report(0, kind)
         assert launch.tick() == [SendMessage(MessageKind.GO, {"stop": None})]
         assert launch.tick() == []
@@ -103,17 +105,17 @@ class TestStopping:
         assert launch.tick(stop="enough") == [SendMessage(MessageKind.GO, {"stop": "enough"})]
         assert launch.tick(stop="enough") == []
 
-    def test_a_request_between_two_states_is_sent_once_as_soon_as_rank_0_is_there(self) -> None:
-        launch = Launched(here=0)
+    def test_stop_request_is_sent_once_after_rank_0_connects(self) -> None:
+        launch = SimulatedLaunch(here=0)
         assert launch.tick(stop="enough") == []
         launch.report(0, MessageKind.HELLO, host="a", pid=1)
         assert launch.tick(stop="enough") == [SendMessage(MessageKind.STOP, {"stop": "enough"})]
         assert launch.tick(stop="enough") == []
 
 
-class TestTrouble:
+class TestFailures:
     def test_all_ranks_are_notified_of_the_first_failure_only(self) -> None:
-        launch = Launched()
+        launch = SimulatedLaunch()
         launch.failed(1, ValueError("no"))
         launch.failed(2, lost(2, 1))
         assert launch.tick() == [Abort(1, "rank 1 failed: ValueError: no")]
@@ -122,8 +124,8 @@ class TestTrouble:
 
     @pytest.mark.parametrize("known", [True, False])
     def test_a_job_that_lingers_is_cancelled_once(self, known: bool) -> None:
-        """Soon where every rank is accounted for; otherwise its peers are given the time to miss it."""
-        launch = Launched()
+        """Cancellation comes early if every rank is accounted for, and otherwise after the heartbeat timeout."""
+        launch = SimulatedLaunch()
         launch.failed(1, ValueError("no"))
         for rank in (0, 2) if known else (0,):
             launch.failed(rank, lost(rank, 1))
@@ -134,23 +136,23 @@ class TestTrouble:
         assert isinstance(cancel, Cancel)
         assert launch.tick(1000) == []
 
-    def test_a_rank_that_has_not_come_with_the_others_is_lost(self) -> None:
-        launch = Launched(here=2)
+    def test_rank_that_misses_the_connect_timeout_is_lost(self) -> None:
+        launch = SimulatedLaunch(here=2)
         assert launch.tick(CONNECT_S) == []
         assert launch.tick(0.1) == [Abort(2, "rank 2 failed: it has not connected within 60 s of the first")]
         failure = launch.failure()
         assert failure.transient
         assert str(failure.error) == "rank 2 was lost: it has not connected within 60 s of the first"
 
-    def test_before_the_first_has_come_none_is_late(self) -> None:
-        """Spark may have to wait for slots, or write shards anew."""
-        launch = Launched(here=0)
+    def test_connect_timeout_starts_with_the_first_rank(self) -> None:
+        """Spark may have to wait for slots, or rebuild shards."""
+        launch = SimulatedLaunch(here=0)
         assert launch.tick(10 * CONNECT_S) == []
 
 
 class TestCause:
-    def test_a_fault_of_a_ranks_own_comes_before_what_it_does_to_others(self) -> None:
-        launch = Launched()
+    def test_original_exception_outranks_secondary_failures(self) -> None:
+        launch = SimulatedLaunch()
         launch.failed(0, lost(0, 2))
         launch.failed(2, ValueError("no"))
         failure = launch.failure()
@@ -168,23 +170,25 @@ class TestCause:
         ],
         ids=lambda value: type(value).__name__,
     )
-    def test_what_need_not_recur(self, error: Exception, transient: bool, missing: bool) -> None:
-        launch = Launched()
+    def test_errors_are_classified_as_transient_or_permanent(
+        self, error: Exception, transient: bool, missing: bool
+    ) -> None:
+        launch = SimulatedLaunch()
         launch.failed(1, error)
         failure = launch.failure()
         assert (failure.transient, failure.missing) == (transient, missing)
         assert isinstance(failure.error, ConfigError if isinstance(error, ConfigError) else TrainingError)
 
     def test_a_rank_that_died_is_blamed_by_the_others(self) -> None:
-        launch = Launched()
+        launch = SimulatedLaunch()
         launch.failed(0, lost(0, 1))
         launch.failed(2, lost(2, 1))
         failure = launch.failure()
         assert failure.transient
         assert str(failure.error).startswith("rank 1 (host host1, process 1) was lost: ")
 
-    def test_errors_after_the_cancellation_are_no_cause(self) -> None:
-        launch = Launched()
+    def test_errors_after_cancellation_are_not_blamed(self) -> None:
+        launch = SimulatedLaunch()
         launch.failed(0, lost(0, 1))
         launch.tick()
         launch.tick(1000)
@@ -192,13 +196,13 @@ class TestCause:
         assert str(launch.failure().error).startswith("rank 1 (host host1, process 1) was lost: ")
 
     @pytest.mark.parametrize(("text", "transient"), [("ExecutorLostFailure: gone", True), ("no such file", False)])
-    def test_where_no_rank_has_reported_the_job_says_why(self, text: str, transient: bool) -> None:
-        launch, error = Launched(here=0), TrainingError(text)
+    def test_job_error_is_the_cause_if_no_rank_reported(self, text: str, transient: bool) -> None:
+        launch, error = SimulatedLaunch(here=0), TrainingError(text)
         launch.supervisor.job_ended(error)
         assert launch.tick() == [Finish(Failure(error, transient))]
 
-    def test_what_survivors_hold_comes_with_the_failure(self) -> None:
-        launch = Launched()
+    def test_failure_carries_the_survivors_state(self) -> None:
+        launch = SimulatedLaunch()
         launch.report(0, MessageKind.SURVIVOR, run={})
         launch.failed(0, lost(0, 1))
         assert launch.failure().survivors == {0: Message(MessageKind.SURVIVOR, {"run": {}})}
@@ -207,9 +211,9 @@ class TestCause:
 class TestCutBetweenRanks:
     """Ranks that cannot reach each other while all of them reach the driver: nobody has died."""
 
-    def test_ranks_that_could_not_connect_may_fare_better_next_time(self) -> None:
+    def test_rendezvous_failure_is_transient(self) -> None:
         """All raise the same error, also the one that most of them miss."""
-        launch = Launched()
+        launch = SimulatedLaunch()
         for rank in range(3):
             launch.failed(rank, RendezvousError("not connected with ranks [2]", rank=rank, culprit=2))
         failure = launch.failure()
@@ -217,9 +221,9 @@ class TestCutBetweenRanks:
         assert str(failure.error).startswith("rank 2 (host host2, process 2) was cut off: ")
         assert "not connected with ranks [2]" in str(failure.error)
 
-    def test_the_driver_s_own_notice_is_no_evidence(self) -> None:
+    def test_abort_relayed_by_the_driver_does_not_assign_blame(self) -> None:
         """Rank 1 loses rank 2 and reports first; the driver notifies ranks 0 and 2 while they wait for it."""
-        launch = Launched()
+        launch = SimulatedLaunch()
         launch.failed(1, lost(1, 2))
         (abort,) = launch.tick()
         assert abort.rank == 1
@@ -228,18 +232,56 @@ class TestCutBetweenRanks:
         assert str(launch.failure().error).startswith("rank 2 (host host2, process 2) was cut off: ")
 
     @pytest.mark.parametrize("here", [0, 2])
-    def test_a_rank_that_cannot_reach_the_driver_may_do_so_later_if_others_have(self, here: int) -> None:
-        launch, error = Launched(here=here), TrainingError("rank 2 cannot reach the driver at 10.0.0.1 port 7077")
+    def test_unreachable_driver_is_transient_only_if_other_ranks_connected(self, here: int) -> None:
+        launch, error = SimulatedLaunch(here=here), DriverUnreachableError("any wording")
         for rank in range(here):  # Spark ends them all with one
             launch.gone(rank)
-        assert launch.failure(error) == Failure(error, transient=bool(here))
+        assert launch.failure(error) == Failure(error, transient=bool(here), unreachable=True)
+
+    def test_message_text_does_not_make_a_failure_a_network_problem(self) -> None:
+        launch, text = SimulatedLaunch(), "the ranks could not connect: cannot reach the driver"
+        launch.failed(1, ValueError(text))
+        assert not launch.failure(TrainingError(text)).unreachable
+
+
+class TestStaggeredStart:
+    """Ranks that get their slots one by one, with the default start timeout of 180 s."""
+
+    def start(self, progress: StartProgress, connected: int = 1) -> SimulatedLaunch:
+        launch = SimulatedLaunch(here=connected)
+        launch.supervisor.record_progress(progress)
+        assert launch.tick() == []
+        return launch
+
+    def test_partial_start_is_cancelled_after_the_last_progress(self) -> None:
+        launch = self.start(StartProgress(1))
+        assert launch.tick(179) == []
+        launch.supervisor.record_progress(StartProgress(2))
+        assert launch.tick() == launch.tick(179) == []
+        assert list(map(type, launch.tick(2))) == [Abort, Cancel]
+        error = launch.failure().error
+        assert isinstance(error, InsufficientSlotsError)
+        assert error.started == 2
+
+    def test_waiting_for_another_fit_to_start_does_not_count(self) -> None:
+        assert self.start(StartProgress(0, queued=True), connected=0).tick(1000) == []
+
+    @pytest.mark.parametrize(("writes_shards", "limit_s"), [(False, 120), (True, 3600)])
+    def test_started_rank_that_never_connects_is_lost(self, writes_shards: bool, limit_s: int) -> None:
+        launch = self.start(StartProgress(3, writes_shards=writes_shards), connected=2)
+        assert launch.tick(limit_s - 1) == []
+        assert [action.rank for action in launch.tick(2)] == [2]
+        assert launch.failure().transient
+
+    def test_stop_request_cancels_the_wait(self) -> None:
+        assert list(map(type, self.start(StartProgress(1)).tick(stop="interrupted"))) == [Abort, Cancel]
 
 
 class TestSilentStart:
     """Ranks that freeze before any of them connects."""
 
-    def test_ranks_that_run_must_connect(self) -> None:
-        launched = Launched(here=0)
+    def test_running_ranks_must_connect_in_time(self) -> None:
+        launched = SimulatedLaunch(here=0)
         assert launched.supervisor.waiting
         launched.supervisor.started()
         assert launched.tick() == launched.tick(2 * CONNECT_S - 1) == []
@@ -250,6 +292,6 @@ class TestSilentStart:
         assert failure.transient
         assert "rank 0 was lost: it has not connected within 120 s of its start" in str(failure.error)
 
-    def test_ranks_that_wait_for_slots_may_wait(self) -> None:
-        launched = Launched(here=0)
+    def test_queued_barrier_stage_does_not_time_out(self) -> None:
+        launched = SimulatedLaunch(here=0)
         assert launched.tick(100 * CONNECT_S) == []

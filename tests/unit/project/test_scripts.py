@@ -1,4 +1,4 @@
-"""The set-up scripts on machines that lack something, and the shipped data against their source."""
+"""The setup scripts on machines with missing tools, and the bundled data sets."""
 
 from __future__ import annotations
 
@@ -49,14 +49,14 @@ ENSURE_JAVA = ROOT / "scripts" / "ensure_java.sh"
 
 
 @pytest.mark.parametrize("version", ["17.0.15", "21", "25-ea"])
-def test_a_new_enough_java_is_taken_in_silence(machine: Path, version: str) -> None:
+def test_supported_java_is_accepted_silently(machine: Path, version: str) -> None:
     java(machine, version)
     done = run(ENSURE_JAVA, machine)
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 
 @pytest.mark.parametrize(("version", "named"), [("1.8.0_392", "Java 8"), ("11.0.2", "Java 11"), (None, "none")])
-def test_a_user_who_cannot_install_is_told_what_to(machine: Path, version: str | None, named: str) -> None:
+def test_non_root_user_is_told_which_java_to_install(machine: Path, version: str | None, named: str) -> None:
     if version is not None:
         java(machine, version)
     command(machine, "id", "echo 1000")
@@ -68,7 +68,7 @@ def test_a_user_who_cannot_install_is_told_what_to(machine: Path, version: str |
     assert "openjdk-17-jre-headless" in done.stderr
 
 
-def test_java_home_goes_before_the_path(machine: Path, tmp_path: Path) -> None:
+def test_java_home_takes_precedence_over_the_path(machine: Path, tmp_path: Path) -> None:
     java(machine, "17.0.1")
     java(tmp_path / "old" / "bin", "11.0.1")
     command(machine, "id", "echo 0")
@@ -79,7 +79,7 @@ def test_java_home_goes_before_the_path(machine: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("package", ["openjdk-17-jre-headless", "openjdk-21-jre-headless"])
-def test_root_installs_what_the_system_has(machine: Path, package: str) -> None:
+def test_root_installs_the_available_java_package(machine: Path, package: str) -> None:
     command(machine, "id", "echo 0")
     java(machine / "aside", "17.0.1")
     command(
@@ -123,7 +123,7 @@ def python(folder: Path, name: str, *, pip: int = 0, new_enough: int = 0) -> Non
     )  # fmt: skip
 
 
-def test_without_a_python_one_line_says_so(machine: Path, project: Path) -> None:
+def test_missing_python_gives_a_one_line_error(machine: Path, project: Path) -> None:
     python(machine, "python3", new_enough=1)
     done = run(project / "scripts/make_env.sh", machine)
     assert done.returncode == 1
@@ -132,7 +132,7 @@ def test_without_a_python_one_line_says_so(machine: Path, project: Path) -> None
     assert not (project / ".venv").exists()
 
 
-def test_the_environment_is_made_once_and_anew_when_the_pins_change(machine: Path, project: Path) -> None:
+def test_environment_is_reinstalled_only_when_pins_change(machine: Path, project: Path) -> None:
     python(machine, "python3.12")
     for change, expected in ((None, 1), (None, 1), ("constraints.txt", 2), ("pyproject.toml", 3), (None, 3)):
         if change is not None:
@@ -142,7 +142,7 @@ def test_the_environment_is_made_once_and_anew_when_the_pins_change(machine: Pat
         assert (machine.parent / "log").read_text().count("pip install") == expected
 
 
-def test_packages_are_added_when_they_are_asked_for(machine: Path, project: Path) -> None:
+def test_extras_are_added_on_request(machine: Path, project: Path) -> None:
     python(machine, "python3.12")
     wanted = ["fast", "fast test", "", "test", "fast dev"]
     for extras in wanted:
@@ -153,15 +153,15 @@ def test_packages_are_added_when_they_are_asked_for(machine: Path, project: Path
     assert [line.rpartition(" ")[2] for line in calls] == [".[fast]", ".[fast,test]", *[".[fast,test,dev]"] * 2]
 
 
-def test_a_failed_installation_says_so_and_is_tried_again(machine: Path, project: Path) -> None:
+def test_failed_installation_is_reported_and_retried(machine: Path, project: Path) -> None:
     python(machine, "python3.11", pip=1)
     for _ in range(2):
         done = run(project / "scripts/make_env.sh", machine)
         assert done.returncode == 1
-        assert "could not be installed. Is there a network" in done.stderr
+        assert "could not be installed. Check the network" in done.stderr
 
 
-def test_a_half_made_environment_is_made_anew(machine: Path, project: Path) -> None:
+def test_incomplete_environment_is_recreated(machine: Path, project: Path) -> None:
     python(machine, "python3.11")
     command(project / ".venv/bin", "python", "exit 127")
     (project / ".venv/.installed").write_text("old")
@@ -170,7 +170,7 @@ def test_a_half_made_environment_is_made_anew(machine: Path, project: Path) -> N
     assert "venv --clear .venv" in (machine.parent / "log").read_text()
 
 
-def test_the_shipped_data_are_what_the_script_writes(tmp_path: Path) -> None:
+def test_bundled_data_matches_its_generator(tmp_path: Path) -> None:
     pytest.importorskip("sklearn")
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     script = [sys.executable, str(ROOT / "scripts/make_data.py"), str(tmp_path)]

@@ -1,4 +1,4 @@
-"""Versions of Python and Spark that the package does not run on are told in one line when it is imported."""
+"""The version check at import, the shims for older Python and Spark, and optional imports."""
 
 from __future__ import annotations
 
@@ -6,63 +6,126 @@ import os
 import re
 import subprocess
 import sys
+from datetime import date, datetime, timedelta, timezone
 from pathlib import Path
 
+import pyarrow as pa
 import pytest
+from packaging.requirements import Requirement
+from packaging.version import Version
+from pyspark.sql import SparkSession
 
 from sparkdl import versions
 from tests.support.spark_processes import ROOT
 
 
-def imported(code: str, **environment: str) -> str:
-    """The last line of what a new process says that runs this code; empty where all is well."""
-    command = [sys.executable, "-c", code]
+def run_python(code: str, **environment: str) -> str:
+    """Run code in a new process and return its standard error."""
     env = os.environ | {"PYTHONPATH": str(ROOT)} | environment
-    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=120)
-    return (done.stderr.strip().splitlines() or [""])[-1]
+    return subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True, timeout=300).stderr
 
 
-@pytest.mark.parametrize(("version", "fit"), [("3.5.1", False), ("4.0.0", True), ("4.9.2", True), ("5.0.0", False)])
-def test_another_spark(tmp_path: Path, version: str, fit: bool) -> None:
+@pytest.mark.parametrize(("version", "supported"), [("3.4", False), ("3.5", True), ("4.9", True), ("5.0", False)])
+def test_spark_version_is_checked_without_importing_spark(tmp_path: Path, version: str, supported: bool) -> None:
     (tmp_path / "pyspark").mkdir()
-    (tmp_path / "pyspark" / "__init__.py").write_text("raise RuntimeError('imported for nothing')")
-    (tmp_path / "pyspark" / "version.py").write_text(f'__version__: str = "{version}"\n')
-    said = imported("import sparkdl", PYTHONPATH=f"{tmp_path}{os.pathsep}{ROOT}")
-    if fit:
-        assert said == ""
+    (tmp_path / "pyspark" / "__init__.py").write_text("raise RuntimeError('PySpark was imported')")
+    (tmp_path / "pyspark" / "version.py").write_text(f'__version__: str = "{version}.1"\n')
+    stderr = run_python("import sparkdl", PYTHONPATH=f"{tmp_path}{os.pathsep}{ROOT}")
+    if supported:
+        assert stderr == ""
     else:
-        wanted = r"ImportError: sparkdl needs PySpark 4\.0 or newer, below 5\.0; this is .*, which has PySpark "
-        assert re.fullmatch(wanted + version.removesuffix(version[3:]).replace(".", r"\.") + r"\.", said)
+        assert re.search(rf"requires PySpark >=3\.5,<5\.0, but .* has PySpark {version}\.", stderr)
 
 
-def test_no_spark_at_all(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_spark_is_optional(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(versions, "find_spec", lambda name: None)
     versions.check()
+    assert versions.spark_version() is None
 
 
-def test_another_python(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys, "version_info", (3, 10, 4, "final", 0))
-    with pytest.raises(ImportError, match=r"needs Python 3\.11 or newer; this is .*python.*, version 3\.10\. For "):
+def test_old_python_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "version_info", (3, 9, 4, "final", 0))
+    with pytest.raises(ImportError, match=r"requires Python 3\.10 or newer, but .*python.* is Python 3\.9\."):
         versions.check()
 
 
-CLIENT = "import sparkdl.api, sparkdl.cli.job, sparkdl.backends.spark.connect.backend"
-CLASSIC = "import sparkdl.api, sparkdl.cli.job, sparkdl.backends.spark.classic.backend"
+def test_oldest_environment_pins_the_declared_lower_bounds() -> None:
+    project = versions.tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    groups = [project["dependencies"], *project["optional-dependencies"].values()]
+    requirements = [Requirement(text) for group in groups for text in group]
+    bounds = {r.name: Version(s.version) for r in requirements for s in r.specifier if s.operator == ">="}
+    pins = re.findall(r"^(\S+)==([\d.]*\d)", (ROOT / "scripts/oldest-constraints.txt").read_text(), re.M)
+    assert {name: Version(pin) for name, pin in pins} == {name: bounds.get(name) for name, _ in pins} != {}
 
 
 @pytest.mark.parametrize(
-    ("without", "code", "environment"),
+    ("missing", "backend", "environment"),
     [
-        ("py4j", CLIENT, {"SPARK_SKIP_CONNECT_COMPAT_TESTS": "1"}),  # as PySpark knows a client of Connect alone
-        ("grpc", CLASSIC, {}),
+        ("py4j", "connect", {"SPARK_SKIP_CONNECT_COMPAT_TESTS": "1"}),  # makes PySpark act as the Connect-only client
+        ("grpc", "classic", {}),
     ],
 )
-def test_each_kind_of_session_does_without_what_the_other_needs(
-    without: str, code: str, environment: dict[str, str]
+def test_backend_imports_without_the_other_backends_library(
+    missing: str, backend: str, environment: dict[str, str]
 ) -> None:
-    assert imported(f"import sys; sys.modules[{without!r}] = None; {code}", **environment) == ""
+    code = f"from sparkdl import fit, load; import sparkdl.cli.job, sparkdl.backends.spark.{backend}.backend"
+    assert run_python(f"import sys; sys.modules[{missing!r}] = None; {code}", **environment) == ""
 
 
-def test_workers_that_score_do_without_pandas() -> None:
-    """Importing it takes each worker of a new application a second."""
-    assert imported("import sys; sys.modules['pandas'] = None; import sparkdl.lake.promotion.scores") == ""
+def test_scoring_workers_do_not_import_pandas() -> None:
+    """The import would cost every new Python worker a second."""
+    assert run_python("import sys; sys.modules['pandas'] = None; import sparkdl.lake.promotion.scores") == ""
+
+
+@pytest.mark.versions
+@pytest.mark.long
+def test_every_module_imports() -> None:
+    paths = [path.relative_to(ROOT).with_suffix("") for path in sorted((ROOT / "sparkdl").rglob("[a-z]*.py"))]
+    code = f"""
+for name in {[".".join(path.parts) for path in paths]}:
+    try:
+        __import__(name)
+    except ImportError as error:
+        if not any(extra in str(error).lower() for extra in ("mlflow", "optuna", "tensorboard")):
+            raise
+"""
+    assert run_python(code) == ""
+
+
+@pytest.mark.versions
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("2024-02-29", datetime(2024, 2, 29)),
+        ("2024-02-29T03:04:05.1Z", datetime(2024, 2, 29, 3, 4, 5, 100_000, timezone.utc)),
+        ("2024-02-29 03:04:05.123456789", datetime(2024, 2, 29, 3, 4, 5, 123_456)),
+        ("20240229T0304-0130", datetime(2024, 2, 29, 3, 4, tzinfo=timezone(-timedelta(minutes=90)))),
+    ],
+)
+def test_parse_datetime_accepts_iso_8601_variants(text: str, expected: datetime) -> None:
+    assert versions.parse_datetime(text) == expected
+
+
+@pytest.mark.versions
+@pytest.mark.long
+def test_arrow_table_round_trips_through_spark(spark: SparkSession) -> None:
+    moment = datetime(2024, 2, 29, 3)
+    table = pa.table(
+        {
+            "id": [2**62 + 1, None],
+            "naive": [moment, None],
+            "zoned": [moment.replace(tzinfo=timezone.utc), None],
+            "text": pa.array(["a", None]).dictionary_encode(),
+            "vector": pa.array([[1.0], [2.0]], pa.list_(pa.float32(), 1)),
+        }
+    )
+    for rows in (table, table.slice(0, 0)):
+        assert versions.to_arrow(versions.create_dataframe(spark, rows)).to_pydict() == rows.to_pydict()
+
+
+@pytest.mark.versions
+@pytest.mark.long
+def test_try_cast_gives_null_for_invalid_and_overflowing_values(spark: SparkSession) -> None:
+    df = spark.sql("SELECT * FROM VALUES ('2024-02-29', 7L), ('soon', 4294967297L) AS t(day, n)")
+    rows = df.select(versions.try_cast(df.day, "date"), versions.try_cast(df.n + 1, "int")).collect()
+    assert list(map(tuple, rows)) == [(date(2024, 2, 29), 8), (None, None)]

@@ -1,4 +1,4 @@
-"""Who trains where nobody has chosen: the workers among themselves wherever they can."""
+"""Choosing a strategy and worker count from the task slots, and falling back to tree aggregation."""
 
 from __future__ import annotations
 
@@ -11,11 +11,13 @@ import pytest
 
 from sparkdl.api import fit
 from sparkdl.backends import LocalBackend, Member, Peers, Shards, Slots
+from sparkdl.backends.errors import InsufficientSlotsError
 from sparkdl.comm import RendezvousError
+from sparkdl.comm.compress import Int8
 from sparkdl.config import from_dict
 from sparkdl.data import DataSpec
 from sparkdl.errors import TrainingError
-from sparkdl.strategies import AllReduce, Auto, Strategy, TreeAggregate
+from sparkdl.strategies import AllReduce, Auto, Gossip, ModelParallel, Strategy, TreeAggregate
 from sparkdl.strategies.tree_aggregate import FixedCost
 from sparkdl.train import Callback, Training
 from tests.support.reference import blobs, mlp
@@ -28,12 +30,14 @@ from tests.support.reference import blobs, mlp
         (0, Slots(3), AllReduce, 3, "allreduce: 3 workers can run at once"),
         (5, Slots(4), TreeAggregate, 5, r"tree aggregation: 5 workers .* this cluster has 4.*add executors or cores"),
         (0, Slots(0), TreeAggregate, 0, "tree aggregation: 1 worker .* this cluster has 0"),
-        (2, Slots(8, dynamic=True), TreeAggregate, 2, r"tree aggregation: .*spark\.dynamicAllocation\.enabled"),
+        (6, Slots(0, dynamic=True, default=2), AllReduce, 6, "allreduce: 6 workers"),
+        (0, Slots(0, dynamic=True, default=8), AllReduce, 8, "allreduce: 8 workers"),
+        (6, Slots(0, dynamic=True, limit=4), TreeAggregate, 6, "tree aggregation: 6 workers"),
         (2, Slots(None), AllReduce, 2, "allreduce: 2 workers can run at once"),
         (2, Slots(None, within="process"), TreeAggregate, 2, "tree aggregation: the workers are threads"),
     ],
 )
-def test_the_slots_decide(
+def test_auto_chooses_by_task_slots(
     workers: int, slots: Slots, kind: type[Strategy], planned: int, why: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.INFO):
@@ -45,13 +49,13 @@ def test_the_slots_decide(
     assert re.search(why, line.getMessage())
 
 
-def test_it_is_the_default() -> None:
+def test_auto_is_the_default_strategy() -> None:
     assert from_dict({"data": {"train": "x", "features": ["a"], "label": "b"}, "model": {"name": "mlp"}}).strategy == (
         Auto()
     )
 
 
-class Apart(LocalBackend):
+class FirewalledBackend(LocalBackend):
     """Its ranks cannot reach each other."""
 
     def slots(self) -> Slots:
@@ -61,7 +65,7 @@ class Apart(LocalBackend):
         def run(member: Member) -> None:
             def connect(*args: Any, **settings: Any) -> Any:
                 culprit = member.size - 1
-                raise RendezvousError("the ranks could not connect: no route", rank=member.rank, culprit=culprit)
+                raise RendezvousError("no route", rank=member.rank, culprit=culprit)
 
             object.__setattr__(member, "connect", connect)
             fn(member)
@@ -85,23 +89,75 @@ class Counts(Callback):
 
 def test_workers_that_cannot_reach_each_other_train_through_the_driver(caplog: pytest.LogCaptureFixture) -> None:
     counts = Counts()
-    given: dict[str, Any] = {"training": Training(epochs=2), "workers": 3, "master": Apart(3)}
+    given: dict[str, Any] = {"training": Training(epochs=2), "workers": 3, "backend": FirewalledBackend(3)}
     spec = DataSpec(features=("features",), label="label")
     model = fit(blobs(40), mlp(), spec, callbacks=[counts], **given)
     assert len(model.history) == 2
     assert "communication_s" not in model.history
     assert counts.seen == ["begin", "epoch", "epoch", "end"]
-    assert "could not connect" in caplog.text
+    assert "no route" in caplog.text
     assert "strategy.network" in caplog.text
-    with pytest.raises(TrainingError, match="could not connect"):
+    with pytest.raises(TrainingError, match="no route"):
         fit(blobs(40), mlp(), spec, strategy=AllReduce(max_restarts=0), **given)
+
+
+def train(**options: Any) -> Any:
+    return fit(
+        blobs(40), mlp(), DataSpec(features=("features",), label="label"), training=Training(epochs=1), **options
+    )
+
+
+@pytest.mark.parametrize("workers", [3, 4], ids=["firewall", "too few slots"])
+@pytest.mark.parametrize(
+    ("kind", "options", "dropped"),
+    [
+        (AllReduce, {"bucket_mb": 1.0}, []),
+        (AllReduce, {"sync_batch_norm": True}, ["sync_batch_norm"]),
+        (AllReduce, {"compressor": Int8()}, ["compressor"]),
+        (Gossip, {}, ["the Gossip algorithm and all of its options"]),
+    ],
+)
+def test_fallback_names_the_options_it_drops(
+    kind: Any, options: dict[str, Any], dropped: list[str], workers: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    train(
+        strategy=kind(on_insufficient_slots="tree_aggregate", **options), workers=workers, backend=FirewalledBackend(3)
+    )
+    assert "Training by tree aggregation instead" in caplog.text
+    assert re.findall("drops (.*), so the trained weights can differ", caplog.text) == dropped
+
+
+class TwoSlotBackend(LocalBackend):
+    """A dynamic cluster that grants two slots although it is configured for four."""
+
+    def slots(self) -> Slots:
+        return Slots(0, dynamic=True, default=4)
+
+    def run_peers(self, shards: Shards, fn: Callable[[Member], None]) -> Peers:
+        def stall(member: Member) -> None:
+            raise InsufficientSlotsError("only two started", 2)
+
+        return super().run_peers(shards, fn if len(shards.handles) <= 2 else stall)
+
+
+def test_default_worker_count_shrinks_to_the_granted_slots() -> None:
+    assert len(train(backend=TwoSlotBackend()).history[-1]["compute_s"]) == 2
+
+
+def test_auto_keeps_an_explicit_worker_count_by_falling_back() -> None:
+    model = train(workers=3, backend=TwoSlotBackend())
+    assert model.params.tobytes() == train(workers=3, strategy=TreeAggregate()).params.tobytes()
+
+
+def test_default_worker_count_covers_one_model_replica() -> None:
+    assert ModelParallel(3).plan(0, Slots(0, dynamic=True, default=2))[1] == 3
 
 
 @pytest.mark.parametrize(
     ("job_s", "work_s", "left", "warns"),
     [(0.11, 0.01, 1000, True), (0.11, 0.01, 100, False), (0.11, 0.05, 10_000, False), (2.0, 1.95, 10_000, False)],
 )
-def test_small_updates_by_spark_jobs_are_told_of(
+def test_warning_is_logged_when_job_overhead_dominates(
     job_s: float, work_s: float, left: int, warns: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     cost = FixedCost()
@@ -110,6 +166,6 @@ def test_small_updates_by_spark_jobs_are_told_of(
         cost.note(job_s, work_s, left)
     assert [record.levelname for record in caplog.records] == ["WARNING"] * warns
     if warns:
-        assert "0.11 s, of which the workers compute 0.01 s" in caplog.text
-        assert "100 s until the end" in caplog.text
-        assert "or raise training.batch_size" in caplog.text
+        assert "0.11 s, of which the workers compute for 0.01 s" in caplog.text
+        assert "add 100 s" in caplog.text
+        assert "larger batch_size" in caplog.text

@@ -1,4 +1,4 @@
-"""Algorithms that need several hosts are refused before anything is launched."""
+"""Hierarchical allreduce is rejected on a single host."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from tests.support.reference import blobs, mlp
 
 @pytest.mark.parametrize("mode", [AllReduce, ModelAveraging])
 @pytest.mark.parametrize("algorithm", ["hierarchical", "hierarchical_sliced"])
-def test_a_hierarchy_needs_several_hosts(mode: Any, algorithm: str) -> None:
+def test_single_host_is_rejected_before_the_launch(mode: Any, algorithm: str) -> None:
     strategy = mode(algorithm=algorithm)
     with pytest.raises(ConfigError, match=rf'"{algorithm}" .* several hosts.* but all workers run on one host. Take'):
         fit(blobs(20), mlp(), DataSpec(features=("features",), label="label"), strategy=strategy, workers=2)
     assert strategy.plan(4, Slots(8))[0] == strategy
 
 
-def test_where_the_hosts_are_known_too_late_the_workers_say_so() -> None:
+def test_workers_reject_a_single_host_if_planning_could_not() -> None:
     class Unplanned(AllReduce):
         def plan(self, workers: int, slots: Slots) -> Any:
             return self, workers

@@ -1,4 +1,4 @@
-"""Headers and control frames, as bytes."""
+"""Wire formats of message headers and control frames."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ INT64 = st.integers(-(2**63), 2**63 - 1)
 
 class TestHeader:
     @given(st.integers(0, 2**63 - 1), INT64, st.integers(0, len(DTYPES) - 1), st.integers(0, 2**63 - 1))
-    def test_returns_as_it_was(self, sequence, tag, code, size):
+    def test_header_round_trips(self, sequence, tag, code, size):
         header = Header(sequence, tag, code, size, flags=3)
         data = header.pack()
         assert len(data) == HEADER_BYTES
@@ -37,19 +37,19 @@ class TestHeader:
         assert data == b"SDLm" + bytes([1, 1, 0, 0]) + struct.pack("<qqq", 5, -2, 7)
 
     @pytest.mark.parametrize("dtype", DTYPES, ids=str)
-    def test_every_dtype_has_a_code_of_its_own(self, dtype):
+    def test_every_dtype_has_a_unique_code(self, dtype):
         assert DTYPES[Header.of(0, 0, np.zeros(1, dtype)).code] == dtype
 
     @pytest.mark.parametrize(
         ("at", "byte"), [(0, 0), (4, 2), (5, len(DTYPES)), (31, 0x80)], ids=["magic", "version", "dtype", "size"]
     )
-    def test_other_bytes_are_no_header(self, at, byte):
+    def test_corrupt_header_is_rejected(self, at, byte):
         data = bytearray(Header(1, 2, 3, 4).pack())
         data[at] = byte
-        with pytest.raises(FrameError, match="no message header of version 1"):
+        with pytest.raises(FrameError, match="invalid message header"):
             Header.unpack(data)
 
-    def test_names_the_message(self):
+    def test_descriptions_include_tag_dtype_and_length(self):
         buf = np.zeros(3, np.int16)
         assert str(Header.of(9, 4, buf)) == "message 9 (tag 4, int16 x 3)"
         assert operation_text("recv", 2, 4, buf) == "recv from rank 2 (tag 4, int16 x 3)"
@@ -58,7 +58,7 @@ class TestHeader:
 
 class TestControl:
     @given(st.lists(st.tuples(st.sampled_from(Control), st.integers(-1, 99), st.text(max_size=50))), st.data())
-    def test_frames_survive_any_cutting_of_the_stream(self, parts, data):
+    def test_frames_are_parsed_from_arbitrary_chunks(self, parts, data):
         frames = [ControlFrame(k, c, text) if k is Control.ABORT else ControlFrame(k) for k, c, text in parts]
         stream = b"".join(frame.pack() for frame in frames)
         cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=5)))
@@ -66,7 +66,7 @@ class TestControl:
         read = [f for a, b in zip([0, *cuts], [*cuts, len(stream)], strict=True) for f in reader.feed(stream[a:b])]
         assert read == frames
 
-    def test_a_long_reason_is_cut_to_the_limit(self):
+    def test_long_abort_reason_is_truncated(self):
         data = ControlFrame(Control.ABORT, 3, "ü" * 10_000).pack()
         assert len(data) == 3 + MAX_CONTROL_BYTES
         (frame,) = ControlReader().feed(data)
@@ -78,6 +78,6 @@ class TestControl:
         [b"GET / HTTP/1.1\r\n", struct.pack("<BH", 3, MAX_CONTROL_BYTES + 1), struct.pack("<BH", 3, 2), b"\0\0\0"],
         ids=["garbage", "oversized", "too short", "zeros"],
     )
-    def test_what_is_no_frame_is_refused_before_it_is_stored(self, data):
-        with pytest.raises(FrameError, match="no control frame"):
+    def test_invalid_frame_is_rejected_from_its_header(self, data):
+        with pytest.raises(FrameError, match="invalid control frame"):
             ControlReader().feed(data)

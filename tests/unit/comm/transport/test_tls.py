@@ -1,4 +1,4 @@
-"""Certificates: made or read by a driver, and the only ones that its ranks accept."""
+"""Generating, loading and pinning TLS certificates."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ def sum_of_ranks(t) -> list[float]:
     return sorted(set(vec.tolist()))
 
 
-def test_ranks_communicate_with_what_the_driver_has_made():
+def test_ranks_communicate_with_a_generated_certificate():
     with group("tls", 3) as ranks:
         assert run(ranks, sum_of_ranks) == [[6.0]] * 3
 
 
-def test_options_are_shipped_and_show_no_key():
+def test_options_pickle_and_hide_the_key():
     options = TransportOptions(**tls_options())
     assert pickle.loads(pickle.dumps(options)) == options
     assert "PRIVATE" not in repr(options)
@@ -36,7 +36,7 @@ def test_options_are_shipped_and_show_no_key():
     assert with_certificate(TransportOptions()) == TransportOptions()
 
 
-def test_files_of_the_users_own(tmp_path):
+def test_custom_certificate_chain_is_accepted(tmp_path):
     """An end certificate with those behind it in one file, as authorities hand them out."""
     made = [tls_options(), with_certificate(TransportOptions(tls=True))]
     (tmp_path / "chain.pem").write_text(made[0]["tls_certificate"] + "\n" + made[1].tls_certificate)
@@ -68,7 +68,7 @@ def test_another_certificate_is_refused(caplog):
     assert "alert unknown ca" in caplog.text  # what the one that connected says of it
 
 
-def test_a_key_that_does_not_fit_or_has_a_password_is_refused_before_the_launch(tmp_path):
+def test_unusable_key_is_rejected_before_the_launch(tmp_path):
     options = tls_options()
     (tmp_path / "certificate").write_text(options["tls_certificate"])
     (tmp_path / "other").write_text(with_certificate(TransportOptions(tls=True)).tls_key)
@@ -84,25 +84,25 @@ def test_a_key_that_does_not_fit_or_has_a_password_is_refused_before_the_launch(
             )
 
 
-def test_without_the_program_that_makes_certificates_the_error_says_what_to_do(monkeypatch):
+def test_missing_openssl_error_gives_the_fix(monkeypatch):
     monkeypatch.setattr(tls, "MAKE", ("no-such-program",))
     with pytest.raises(ConfigError, match="Install it there, or give tls_certificate and tls_key"):
         with_certificate(TransportOptions(tls=True))
 
 
-def test_ranks_without_a_common_certificate_say_so():
+def test_tls_without_a_shared_certificate_is_rejected():
     with pytest.raises(ConfigError, match="all ranks need the same certificate"):
         tls_of(TransportOptions(tls=True))
     assert tls_of(TransportOptions()) is None
 
 
 @pytest.mark.parametrize("settings", [{"tls": True, "tls_key": "x"}, {"tls_certificate": "x", "tls_key": "y"}], ids=str)
-def test_half_a_choice_is_refused(settings):
-    with pytest.raises(ConfigError, match="belong together, and need tls = true"):
+def test_incomplete_tls_options_are_rejected(settings):
+    with pytest.raises(ConfigError, match="must be set together"):
         TransportOptions(**settings)
 
 
-def test_a_configuration_asks_for_it_by_one_line():
+def test_tls_options_are_read_from_a_configuration():
     table = {"name": "allreduce", "network": {"tls": True}}
     where = Where("c.toml", "strategy", "/conf")
     assert SCHEMA.convert(Strategy, table, where).network == TransportOptions(tls=True)

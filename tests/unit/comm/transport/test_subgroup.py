@@ -1,4 +1,4 @@
-"""Process groups within others: their collectives, their errors, and the memory that they share on one host."""
+"""Collectives, errors and shared memory in subgroups."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.ranks import group, run
 RANKS = (4, 1, 3)
 
 
-def test_collectives_over_some_wholein_any_order() -> None:
+def test_collectives_work_on_a_reordered_subset_of_ranks() -> None:
     def work(t: Transport) -> tuple[list[float], list[float], int | None]:
         own = Subgroup(t, RANKS)
         assert (own.size, RANKS[own.rank]) == (3, t.rank)
@@ -37,7 +37,7 @@ def test_collectives_over_some_wholein_any_order() -> None:
     assert found[0][2] == 2
 
 
-def test_errors_name_the_wholeof_the_whole_group() -> None:
+def test_errors_use_the_parent_rank_numbers() -> None:
     whole = in_process_group(5)
     first, second = Subgroup(whole[1], (1, 3)), Subgroup(whole[3], (1, 3))
     second.abort("had enough")
@@ -86,7 +86,7 @@ def test_groups_on_one_host_reduce_in_shared_memory() -> None:
         assert sent < 1000  # to agree on the common memory of `zeros`
 
 
-def test_a_member_that_is_elsewhere_is_named_by_its_rank_in_the_whole_group() -> None:
+def test_mismatch_errors_use_the_parent_rank_numbers() -> None:
     def work(t: Transport) -> str:
         own = Subgroup(t, (3, 1))
         try:

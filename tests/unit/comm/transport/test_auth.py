@@ -51,18 +51,18 @@ def converse(dialer, listener):
 
 
 class TestHandshake:
-    def test_both_sides_are_satisfied(self):
+    def test_matching_credentials_authenticate(self):
         connection, said, heard = converse(client(1, 4), server())
         assert connection == ConnectionId(2, 4)
         assert [len(frame) for frame in said] == [GREETING_BYTES, PROOF_BYTES]
         assert [len(frame) for frame in heard] == [NONCE_BYTES, PROOF_BYTES]
 
-    def test_the_proofs_are_hmacs_of_everything_said(self):
+    def test_proofs_are_hmacs_of_the_transcript(self):
         _, (hello, mine), (nonce, theirs) = converse(client(1, 0), server())
         assert mine == hmac.new(SECRET, b"client" + hello + nonce, hashlib.sha256).digest()
         assert theirs == hmac.new(SECRET, b"server" + hello + nonce, hashlib.sha256).digest()
 
-    def test_the_secret_is_never_said(self):
+    def test_secret_is_never_sent_or_printed(self):
         _, said, heard = converse(client(1, 0), server())
         assert SECRET not in b"".join(said + heard)
         assert "secret" not in repr(identity(1))
@@ -70,33 +70,33 @@ class TestHandshake:
     @pytest.mark.parametrize(
         ("dialer", "reason"),
         [
-            ({"secret": SECRET[::-1]}, "wrong secret from one that calls itself rank 2"),
+            ({"secret": SECRET[::-1]}, "wrong secret from a client that claims to be rank 2"),
             ({"attempt": 1}, "attempt 1 of this job; this is attempt 2"),
             ({"job": "other"}, "another job"),
-            ({"size": 9, "rank": 8}, "rank 8 looking for rank 1; this is rank 1 of 3"),
-            ({"rank": 1}, "rank 1 looking for rank 1"),
+            ({"size": 9, "rank": 8}, "rank 8 tried to reach rank 1; this is rank 1 of 3"),
+            ({"rank": 1}, "rank 1 tried to reach rank 1"),
         ],
         ids=["secret", "attempt", "job", "unknown rank", "own rank"],
     )
-    def test_the_listener_refuses(self, dialer, reason):
+    def test_server_rejects_wrong_credentials(self, dialer, reason):
         with pytest.raises(Refused, match=reason):
             converse(
                 client_handshake(identity(**{"rank": 2, **dialer}), ConnectionId(1, 0)),
                 server(),
             )
 
-    def test_the_listener_refuses_one_that_looks_for_another(self):
-        with pytest.raises(Refused, match="rank 2 looking for rank 0; this is rank 1 of 3"):
+    def test_server_rejects_a_client_for_another_rank(self):
+        with pytest.raises(Refused, match="rank 2 tried to reach rank 0; this is rank 1 of 3"):
             converse(client(0, 0), server())
 
-    def test_the_dialer_refuses_a_listener_without_the_secret(self):
+    def test_client_rejects_a_server_without_the_secret(self):
         dialer = client(1, 0)
         next(dialer)
         dialer.send(bytes(NONCE_BYTES))
         with pytest.raises(Refused, match="does not know the secret"):
             dialer.send(bytes(PROOF_BYTES))
 
-    def test_an_echo_of_its_own_proof_does_not_satisfy_the_dialer(self):
+    def test_client_rejects_its_reflected_proof(self):
         dialer = client(1, 0)
         next(dialer)
         proof, _ = dialer.send(bytes(NONCE_BYTES))
@@ -112,7 +112,7 @@ class TestHandshake:
             listener.send(proof)
 
     @pytest.mark.parametrize("field", ["stream", "source rank"])
-    def test_a_changed_hello_is_refused(self, field):
+    def test_modified_greeting_is_rejected(self, field):
         dialer, listener = client(1, 1), server()
         hello = bytearray(next(dialer)[0])
         hello[{"stream": 6, "source rank": 12}[field]] = 0
@@ -125,10 +125,10 @@ class TestHandshake:
     def test_garbage_is_refused_at_the_first_frame(self):
         listener = server()
         _, wanted = next(listener)
-        with pytest.raises(Refused, match="no greeting of version 2, but 474554202f204854"):
+        with pytest.raises(Refused, match="greeting of version 2; got 474554202f204854"):
             listener.send(b"GET / HTTP/1.1\r\n".ljust(wanted, b" "))
 
-    def test_who_is_admitted_is_asked_before_and_after_the_proof(self):
+    def test_admission_is_checked_before_and_after_the_proof(self):
         asked = []
         converse(client(1, 3), server(asked.append))
         assert asked == [ConnectionId(2, 3), ConnectionId(2, 3)]
@@ -138,5 +138,5 @@ class TestHandshake:
             identity(0, secret=b"short")
 
     def test_a_rank_outside_the_job_is_refused(self):
-        with pytest.raises(ValueError, match=r"rank must lie in 0\.\.2; got 3"):
+        with pytest.raises(ValueError, match=r"rank must be in 0\.\.2; got 3"):
             identity(3)

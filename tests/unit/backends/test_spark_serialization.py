@@ -1,4 +1,4 @@
-"""Values as bytes whose arrays are the file's own memory; no JVM takes part."""
+"""Zero-copy serialization of broadcast values."""
 
 from __future__ import annotations
 
@@ -27,28 +27,28 @@ def test_processes_map_the_arrays_of_a_broadcast_file(tmp_path: Path) -> None:
     """The file as Spark writes it: pickled bytes."""
     path = tmp_path / "broadcast"
     path.write_bytes(pickle.dumps(to_bytes(value()), 5))
-    found = from_file(str(path))
-    np.testing.assert_array_equal(found["w"], value()["w"])
-    np.testing.assert_array_equal(found["odd"], value()["odd"])
-    assert found["f"](21) == 42
+    loaded = from_file(str(path))
+    np.testing.assert_array_equal(loaded["w"], value()["w"])
+    np.testing.assert_array_equal(loaded["odd"], value()["odd"])
+    assert loaded["f"](21) == 42
     mapped = {
         line.split(maxsplit=1)[0] for line in Path("/proc/self/maps").read_text().splitlines() if str(path) in line
     }
     ranges = [tuple(int(end, 16) for end in entry.split("-")) for entry in mapped]
     for name in ("w", "odd"):
-        address = found[name].ctypes.data
+        address = loaded[name].ctypes.data
         assert any(start <= address < stop for start, stop in ranges), f"{name} is a copy"
         assert address % 64 == 0
-    found["w"][0, 0] = 7  # is this process's own
+    loaded["w"][0, 0] = 7  # is this process's own
     assert from_file(str(path))["w"][0, 0] == 0
 
 
 @pytest.mark.parametrize("lead", [0, LEAD, 3])
-def test_bytes_that_lie_anywhere_give_arrays_that_kernels_take(lead: int) -> None:
-    found = from_bytes(to_bytes(value(), lead))
-    np.testing.assert_array_equal(found["w"], value()["w"])
-    assert found["w"].flags.writeable
-    assert found["w"].ctypes.data % 64 == 0
+def test_arrays_are_aligned_and_writable_at_any_offset(lead: int) -> None:
+    loaded = from_bytes(to_bytes(value(), lead))
+    np.testing.assert_array_equal(loaded["w"], value()["w"])
+    assert loaded["w"].flags.writeable
+    assert loaded["w"].ctypes.data % 64 == 0
 
 
 def test_the_same_content_has_the_same_digest() -> None:
@@ -60,7 +60,7 @@ def test_the_same_content_has_the_same_digest() -> None:
     assert content(a) != content(changed)
 
 
-def test_another_file_is_refused(tmp_path: Path) -> None:
+def test_file_without_the_header_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "other").write_bytes(bytes(100))
-    with pytest.raises(ValueError, match="holds no value"):
+    with pytest.raises(ValueError, match="not a sparkdl broadcast file"):
         from_file(str(tmp_path / "other"))

@@ -1,4 +1,4 @@
-"""What all parts of a transport share: arrays, operations, and the errors by which communication fails."""
+"""Communication errors and the types that all transport modules share."""
 
 from __future__ import annotations
 
@@ -27,10 +27,15 @@ NO_DATA: Array = np.empty(0, np.uint8)
 
 
 class CommError(SparkdlError):
-    """Communication has failed. The transport is broken, and every later call raises the same error again.
+    """Communication failed. The transport is unusable, and every later call raises the same error.
 
-    It happened on `rank`, in `operation` with `peer`, after `elapsed_s`. `culprit` is the rank that failed first, as
-    far as is known: the one to look at, since `peer` may only have reported it.
+    Args:
+        reason: Description of the failure.
+        rank: Rank that raised the error.
+        peer: Rank it was communicating with.
+        operation: Description of the operation in progress.
+        elapsed_s: Time spent in that operation.
+        culprit: Rank that failed first, if known. Defaults to `peer`, which may only have relayed the failure.
     """
 
     def __init__(
@@ -53,11 +58,11 @@ class CommError(SparkdlError):
 
 
 class PeerLost(CommError):
-    """The peer's connection has ended, or it has shown no sign of life for `timeout_s`."""
+    """A peer closed its connection or sent no heartbeat for `timeout_s`."""
 
 
 class PeerAborted(CommError):
-    """A peer has left because of a failure, its own or that of the culprit."""
+    """A peer aborted because it or another rank failed."""
 
 
 class OperationTimeout(CommError):
