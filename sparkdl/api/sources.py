@@ -1,48 +1,59 @@
-"""Data of either kind, a DataFrame or Arrow data, as shards on the backend that goes with it."""
+"""Data sources of the Python API: Spark DataFrames, Arrow tables, pandas DataFrames and paths."""
 
 from __future__ import annotations
 
 import os
+import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, TypeGuard
 
 import pyarrow as pa
-from pyspark.sql import DataFrame
 
 from sparkdl.backends import Backend, LocalBackend, ProcessBackend, Shards
 from sparkdl.compiled.blas import multiplying_alone
-from sparkdl.data import DataSpec, LabelMap, LocalShards, Placement, Preparation, TableEncoder, read_path, spool_local
-from sparkdl.data.spark.session import is_connect, parallelism
+from sparkdl.data import DataInfo, DataSpec, LabelMap, LocalShards, Placement, Preparation, spool_local
+from sparkdl.data.io.files import FileTable, open_files
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.resources import available_cpus
 
-__all__ = ["Master", "arrow_rows", "as_table", "backend_of", "spooled"]
+if TYPE_CHECKING:
+    from pyspark.sql import DataFrame
+
+__all__ = ["Master", "arrow_rows", "as_table", "backend_of", "is_spark_frame", "read_rows", "spooled"]
 
 Master = Literal["threads", "processes"]
 
 
-def backend_of(data: Any, workers: int = 0, master: Master | Backend = "threads") -> Backend:
-    """Spark for a DataFrame; for Arrow data what master says. workers: 0 for one a slot."""
-    if isinstance(data, DataFrame):
-        spark = data.sparkSession
-        # Imported here: a client of Spark Connect needs no JVM gateway, others no gRPC, and threads neither.
-        if is_connect(spark):
+def is_spark_frame(data: object) -> TypeGuard[DataFrame]:
+    """Return whether `data` is a Spark DataFrame, without importing PySpark."""
+    return isinstance(data, getattr(sys.modules.get("pyspark.sql"), "DataFrame", ()))
+
+
+def backend_of(data: object, workers: int = 0, master: Master | Backend = "threads") -> Backend:
+    """Create the Spark backend for a Spark DataFrame, else the local backend `master`. `workers=0` uses all CPUs."""
+    if is_spark_frame(data):
+        # Imported lazily: Spark Connect needs no JVM gateway, classic Spark no gRPC, and local training neither.
+        from sparkdl.data.spark.session import is_connect
+
+        if is_connect(data.sparkSession):
             from sparkdl.backends.spark.connect.backend import ConnectBackend
 
-            return ConnectBackend(spark)
+            return ConnectBackend(data.sparkSession)
         from sparkdl.backends.spark.classic.backend import SparkBackend
 
-        return SparkBackend(spark)
+        return SparkBackend(data.sparkSession)
     if not isinstance(master, str):
         return master
-    return (ProcessBackend if master == "processes" else LocalBackend)(workers or os.cpu_count() or 1)
+    return (ProcessBackend if master == "processes" else LocalBackend)(workers or available_cpus())
 
 
-def as_table(data: Any, spec: DataSpec) -> DataSpec:
-    """The spec for a network for tables: of a DataFrame, the entries of vectors and arrays are columns."""
-    if not isinstance(data, DataFrame):
+def as_table(data: object, spec: DataSpec) -> DataSpec:
+    """Adapt a spec for a tabular model: each element of a Spark vector or array column becomes its own feature."""
+    if not is_spark_frame(data):
         return spec
     from sparkdl.data.spark.vector_metadata import with_entries
 
@@ -60,68 +71,114 @@ def spooled(
     workers: int = 0,
     master: Master | Backend = "threads",
     placement: Callable[[int], Placement] = Placement.of,
+    info: DataInfo | None = None,
 ) -> Iterator[tuple[Backend, Shards]]:
-    """The backend for these data and their shards on it, which are deleted when the context closes.
+    """Materialize data as shards, yield them with their backend, and delete them on exit.
 
-    data, valid: Spark DataFrames, or pyarrow Tables or paths. workers: number of shards, 0 for one a slot.
-    placement: from that number, which worker reads which part of the rows.
+    Args:
+        data: Spark DataFrame, Arrow table, pandas DataFrame or path.
+        spec: Meaning of the columns.
+        valid: Separate validation data.
+        labels: Classes of an existing model. By default they are learned from the data.
+        preprocess: Preprocessing of an existing model. By default it is fitted to the data.
+        workers: Number of shards. 0 means one per task slot or CPU.
+        master: Backend for data that is not a Spark DataFrame.
+        placement: Function from the number of workers to the assignment of rows to ranks.
+        info: Data description of an existing model, whose reader choices apply to paths.
 
-    Errors: ConfigError where the placement has one against that number.
+    Raises:
+        DataError: If the data is unusable.
+        ConfigError: If `placement` rejects the number of workers.
     """
-    given: dict[str, Any] = {"labels": labels, "preprocess": preprocess}
-    if isinstance(data, DataFrame):
+    if is_spark_frame(data):
         from sparkdl.data.spark.materialize import spool
+        from sparkdl.data.spark.session import parallelism
+        from sparkdl.data.spark.vector_metadata import check_attributes, record_attributes
 
-        parts = workers or parallelism(data.sparkSession)
-        with spool(data, spec, placement(parts), valid_df=valid, **given) as shards:
+        if info is not None:
+            check_attributes(data, info, spec.read_columns)
+        ranks = placement(workers or parallelism(data.sparkSession))
+        with spool(data, spec, ranks, valid_df=valid, labels=labels, preprocess=preprocess) as shards:
+            shards.info = record_attributes(data, shards.info)
+            if valid is not None:
+                check_attributes(valid, shards.info, spec.read_columns)
             yield backend_of(data), shards
         return
-    workers = workers or os.cpu_count() or 1
+    workers = workers or available_cpus()
+    if info is None and preprocess is not None:  # the column types of the model still apply
+        info = DataInfo(spec, (), (), (), (), preprocess, labels)
+    with (
+        _materialize_locally(
+            data, valid, spec, info, placement(workers), labels=labels, preprocess=preprocess
+        ) as local,
+        multiplying_alone() if workers > 1 else nullcontext(),  # BLAS threads would compete with the workers
+    ):
+        yield backend_of(data, workers, master), local
+
+
+@contextmanager
+def _materialize_locally(
+    data: object, valid: object, spec: DataSpec, info: DataInfo | None, placement: Placement, **fitted: Any
+) -> Iterator[LocalShards]:
+    train = _open(data, spec, info)
+    files = train if isinstance(train, FileTable) else None
+    held_out = None if valid is None else _open(valid, spec, info, files)
     with tempfile.TemporaryDirectory(prefix="sparkdl-") as folder:
-        text = (*spec.text, *_texts(preprocess))
 
-        def written(ranks: Placement, **known: Any) -> LocalShards:
-            batches, held_out = _batches(data, spec, text), None if valid is None else _batches(valid, spec, text)
-            return spool_local(batches, spec, ranks, folder, valid=held_out, **known)
+        def write(ranks: Placement, **known: Any) -> LocalShards:
+            valid_batches = None if held_out is None else _iterate_batches(held_out)
+            shards = spool_local(_iterate_batches(train), spec, ranks, folder, valid=valid_batches, **known)
+            if files is not None:
+                shards.info = replace(shards.info, csv=files.choices.options, detected=files.choices.detected)
+            return shards
 
-        with (
-            written(placement(workers), **given) as local,
-            multiplying_alone() if workers > 1 else nullcontext(),  # workers share the cores; products must not, too
-        ):
-            local.over = partial(written, labels=local.info.labels, preprocess=local.info.preprocess)
-            yield backend_of(data, workers, master), local
-
-
-def _texts(known: Preparation | None) -> tuple[str, ...]:
-    """The columns that were text when the model was trained: a CSV file does not say what it holds."""
-    columns = known.columns if isinstance(known, TableEncoder) else ()
-    return tuple(column.name for column in columns if column.source == "text")
+        with write(placement, **fitted) as local:
+            local.over = partial(write, labels=local.info.labels, preprocess=local.info.preprocess)
+            yield local
 
 
-def _batches(data: Any, spec: DataSpec, text: Sequence[str]) -> Iterator[pa.RecordBatch]:
-    if isinstance(data, str | os.PathLike):
-        return iter(read_path(os.fspath(data), spec.read_columns, text))
-    return iter(arrow_rows(data, spec.read_columns).to_batches())
+def read_rows(data: object, info: DataInfo, labelled: bool = False) -> Iterator[pa.RecordBatch]:
+    """Read a path, pandas DataFrame or Arrow table as batches for the model that `info` describes.
+
+    Text files are read with the model's column types and reader choices. `labelled` also reads the label and weight.
+    """
+    return _iterate_batches(_open(data, info.evaluation_spec if labelled else info.scoring_spec, info))
+
+
+def _open(data: object, spec: DataSpec, info: DataInfo | None, like: FileTable | None = None) -> FileTable | pa.Table:
+    if not isinstance(data, str | os.PathLike):
+        return arrow_rows(data, spec.read_columns)
+    files = open_files(data, spec=spec, info=info, like=like, columns=spec.read_columns)
+    files.require(spec.read_columns, data)
+    return files
+
+
+def _iterate_batches(table: FileTable | pa.Table) -> Iterator[pa.RecordBatch]:
+    return table.batches() if isinstance(table, FileTable) else iter(table.to_batches())
 
 
 def arrow_rows(data: Any, needed: Sequence[str] = ()) -> pa.Table:
-    """A pyarrow Table as it is, a pandas DataFrame as one: of all its columns, or of those that are needed.
+    """Convert in-memory data to an Arrow table. From a pandas DataFrame, only the `needed` columns are converted.
 
-    Errors: ConfigError for anything else, DataError for a column that holds several kinds of values.
+    Raises:
+        DataError: If a pandas column mixes types.
+        ConfigError: If `data` is not a supported kind of table.
     """
     if isinstance(data, pa.Table):
         return data
-    if type(data).__module__.partition(".")[0] == "pandas" and hasattr(data, "columns"):
-        if needed and {*needed} <= {*data.columns}:  # where one is missing, the error names those that there are
+    if isinstance(data, getattr(sys.modules.get("pandas"), "DataFrame", ())):
+        if needed and {*needed} <= {*data.columns}:  # otherwise keep all, so that the error can list them
             data = data[[*dict.fromkeys(needed)]]
         try:
             return pa.Table.from_pandas(data, preserve_index=False)
-        except (pa.ArrowInvalid, pa.ArrowTypeError) as e:
+        except (ValueError, TypeError, OverflowError, NotImplementedError) as e:
             raise DataError(
-                f"The DataFrame is no table of values with one type a column: {'; '.join(map(str, e.args))}. Convert "
-                "that column first, as with astype(str), or drop it."
+                f"Each DataFrame column must have a unique name and a single type: {'; '.join(map(str, e.args))}. "
+                "Convert the column, for example with astype(str), or drop it."
             ) from e
+    if isinstance(data, pa.RecordBatch):
+        return pa.Table.from_batches([data])
     raise ConfigError(
-        "Data are a Spark DataFrame, a pyarrow Table, a pandas DataFrame, or the path of Parquet or CSV files; got "
-        f"{type(data).__name__}."
+        "The data must be a Spark DataFrame, a pyarrow Table, a pandas DataFrame, or the path of Parquet, CSV or JSON "
+        f"Lines files; got {type(data).__name__}."
     )

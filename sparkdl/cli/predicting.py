@@ -1,42 +1,52 @@
-"""Rows as a model was trained on them, and scored rows as other tools read them; what `jobs/predict.py` calls."""
+"""Input and output files of `sparkdl predict` and `sparkdl evaluate`."""
 
 from __future__ import annotations
 
-import logging
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from pyspark.ml.functions import vector_to_array
 from pyspark.ml.linalg import VectorUDT
-from pyspark.sql import Column, DataFrame, SparkSession
+from pyspark.sql import Column, DataFrame, DataFrameWriter, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
 from sparkdl.api._filesystem import files_at
 from sparkdl.backends.spark.errors import readable_errors
-from sparkdl.cli.csv_columns import with_numbers
-from sparkdl.cli.job import format_of, read
-from sparkdl.data import DataInfo, TableEncoder
+from sparkdl.backends.spark.hadoop_fs import spark_path
+from sparkdl.data import DataInfo
+from sparkdl.data.io.options import merge_options
 from sparkdl.data.schema import check_columns
 from sparkdl.data.spark.columns import named_column
+from sparkdl.data.spark.files import read_files
 from sparkdl.errors import ConfigError
+from sparkdl.storage.files import Files, aside
 from sparkdl.storage.folders import replaced_folder
 
 __all__ = ["Output", "read_for", "write"]
 
-log = logging.getLogger(__name__)
-
-FILES = ("parquet", "csv", "json", "orc", "avro", "text", "xml")  # formats of plain files; others are tables with a log
+FILES = ("parquet", "csv", "json", "orc", "avro", "text", "xml")  # other formats are tables with a transaction log
+# By default Spark escapes quotes with a backslash and trims values, unlike RFC 4180.
+STANDARD_CSV = {"header": True, "escape": '"', "ignoreLeadingWhiteSpace": False, "ignoreTrailingWhiteSpace": False}
+# Text that a spreadsheet would evaluate. Signed numbers and a lone sign are harmless.
+FORMULA = r"^(?![+-][\d.,]*(?:[eE][+-]?\d+)?$)(?=\s*[=+@-])"
 
 
 @dataclass(frozen=True)
 class Output:
-    """Where scored rows go, and in what form.
+    """Destination and format of predictions.
 
-    format, options: of Spark's writer. keep: the input's columns that are written, all if None. partition_by: columns
-    by whose values the files lie in folders. overwrite: replace what lies at the path; with `partition_by` only those
-    folders that new rows belong to.
+    Args:
+        path: Output folder, or file if `single_file` is set.
+        format: Format of Spark's writer.
+        options: Options of Spark's writer. In CSV output, text that a spreadsheet would evaluate gets a leading
+            apostrophe unless `escapeFormulas` is false.
+        keep: Input columns to copy to the output. Defaults to all.
+        partition_by: Columns that partition the output into folders.
+        overwrite: Replace existing output. With `partition_by`, only the partitions of the new rows are replaced.
+        single_file: Write one file, from a single task, instead of a folder of part files.
     """
 
     path: str
@@ -45,9 +55,12 @@ class Output:
     keep: Sequence[str] | None = None
     partition_by: Sequence[str] = ()
     overwrite: bool = False
+    single_file: bool = field(default=False, kw_only=True)
 
     def check(self) -> None:
-        """Raise ConfigError, before any work, where the path exists and may not be overwritten."""
+        """Raise ConfigError if the settings conflict, or if the path exists and `overwrite` is not set."""
+        if self.single_file and (self.partition_by or self.format not in FILES):
+            raise ConfigError(f"Partitioned output and table formats need a folder, but {self.path} names a file.")
         if not self.overwrite and files_at(self.path).exists(self.path):
             raise ConfigError(f"{self.path} exists. Choose another output path, or pass --overwrite.")
 
@@ -55,42 +68,22 @@ class Output:
 def read_for(
     info: DataInfo, spark: SparkSession, path: str, form: str | None = None, options: Mapping[str, Any] | None = None
 ) -> DataFrame:
-    """The rows at path as `read` gives them, for a model whose data `info` describes.
-
-    The types of CSV columns are guesses: what the model knows as text stays text, though today all of it looks like
-    numbers, and what it knows as whole numbers or times is converted, though a gap made it text. options: those of the
-    training's CSV files where none are given. Errors: DataError.
-    """
-    form = form or format_of(path)
-    if form == "csv" and not options and info.csv:
-        options = info.csv
-        log.info("%s is read as the training data were: %s", path, ", ".join(f"{k}={v}" for k, v in options.items()))
-    rows: DataFrame = read(spark, path, form, options)
-    if form != "csv":
-        return rows
-    sources = {c.name: c.source for c in info.preprocess.columns} if isinstance(info.preprocess, TableEncoder) else {}
-    text = {name for name, source in sources.items() if source == "text"} | {*info.spec.text}
-    if info.labels is not None and info.labels.type is str and info.spec.label is not None:
-        text.add(info.spec.label)
-    if any(f.name in text and f.dataType != T.StringType() for f in rows.schema):
-        fields = [T.StructField(f.name, T.StringType() if f.name in text else f.dataType) for f in rows.schema]
-        rows = read(spark, path, form, {**(options or {}), "inferSchema": False}, T.StructType(fields))
-    if info.labels is None and info.spec.label in rows.columns:
-        rows = with_numbers(rows, {info.spec.label}, info.spec.missing)
-    wanted = {"whole": "bigint", "time": "timestamp", "date": "timestamp"}
-    for f in rows.schema:
-        if f.dataType == T.StringType() and sources.get(f.name) in wanted:
-            value = F.trim(named_column(f.name))
-            converted = F.when(~value.isin([*info.spec.missing]), value.cast(wanted[sources[f.name]]))
-            rows = rows.withColumn(f.name, converted)
-    return rows
+    """Read files in the format `form`, using the column types and reader choices of the model that `info` describes."""
+    return read_files(spark, spark_path(path, spark), form, options, info=info)
 
 
 def write(scored: DataFrame, inputs: Sequence[str], output: Output) -> None:
-    """Write scored rows, vectors as arrays; in CSV files arrays and the like as JSON.
+    """Write predictions. Existing output is replaced only after the new output is complete.
 
-    inputs: which columns are the input's. Old files give way only to complete new ones.
-    Errors: those of `Output.check`, ConfigError for columns to partition by that are not written.
+    Vectors are written as arrays. In CSV files, nested values are written as JSON.
+
+    Args:
+        scored: Input rows with the prediction columns appended.
+        inputs: Names of the input columns.
+        output: Destination and format.
+
+    Raises:
+        ConfigError: If the output exists, or a partition column is not part of the output.
     """
     output.check()
     kept = inputs if output.keep is None else output.keep
@@ -98,36 +91,68 @@ def write(scored: DataFrame, inputs: Sequence[str], output: Output) -> None:
     names = [*kept, *(name for name in scored.columns if name not in inputs)]
     for name in output.partition_by:
         if name not in names:
-            raise ConfigError(f"--partition-by names {name!r}, which is not written. Written are {', '.join(names)}.")
-    rows = scored.select(*(_readable(scored.schema[name], output.format == "csv") for name in names))
-    header = {"header": True} if output.format == "csv" else {}
-    writer = rows.write.format(output.format).options(**{**header, **output.options}).partitionBy(*output.partition_by)
-    files, path = files_at(output.path), output.path
+            raise ConfigError(f"--partition-by must name one of the output columns {', '.join(names)}; got {name!r}.")
+    writer = _create_writer(scored, names, output)
+    files, path = files_at(output.path), spark_path(output.path, scored.sparkSession)
     with readable_errors():
-        if output.format not in FILES:
+        if output.single_file:
+            _write_single_file(writer, files, path)
+        elif output.format not in FILES:
             writer.mode("overwrite" if output.overwrite else "error").save(path)
         elif not files.exists(path):
             writer.save(path)
         elif output.partition_by:
-            _check_folders(files.listdir(path), output)
+            _check_partition_folders(files.listdir(path), output)
             writer.option("partitionOverwriteMode", "dynamic").mode("overwrite").save(path)
         else:
             with replaced_folder(files, path) as draft:
                 writer.save(draft)
 
 
-def _check_folders(entries: Sequence[str], output: Output) -> None:
-    """Raise ConfigError where other folders, or files beside them, would be read together with the new ones."""
+def _create_writer(scored: DataFrame, names: Sequence[str], output: Output) -> DataFrameWriter:
+    is_csv = output.format == "csv"
+    options = {
+        key.lower(): value for key, value in merge_options(STANDARD_CSV if is_csv else {}, output.options).items()
+    }
+    escape = is_csv and str(options.pop("escapeformulas", True)).lower() != "false"
+    rows = scored.select(
+        *(_format_column(scored.schema[n], is_csv, escape and n not in output.partition_by) for n in names)
+    )
+    rows = rows.coalesce(1) if output.single_file else rows
+    return rows.write.format(output.format).options(**options).partitionBy(*output.partition_by)
+
+
+def _format_column(column: T.StructField, flatten: bool, escape_formulas: bool) -> Column:
+    value, data_type = named_column(column.name), column.dataType
+    if isinstance(data_type, VectorUDT):
+        value, data_type = F.when(value.isNotNull(), vector_to_array(value)), T.ArrayType(T.DoubleType())
+    if flatten and isinstance(data_type, T.ArrayType | T.MapType | T.StructType):
+        value = F.to_json(value)
+    if escape_formulas and isinstance(data_type, T.StringType):
+        value = F.regexp_replace(value, FORMULA, "'")
+    return value.alias(re.sub(FORMULA, "'", column.name) if escape_formulas else column.name)
+
+
+def _write_single_file(writer: DataFrameWriter, files: Files, path: str) -> None:
+    """Write to a temporary folder, then move its only part file to `path`."""
+    draft = aside(path)
+    try:
+        writer.option("maxRecordsPerFile", 0).save(draft)
+    except BaseException:
+        files.delete(draft)
+        raise
+    (part,) = (name for name in files.listdir(draft) if name.startswith("part-"))
+    if files.exists(path):
+        files.rename(path, f"{draft}/previous")
+    files.rename(f"{draft}/{part}", path)
+    files.delete(draft)
+
+
+def _check_partition_folders(entries: Sequence[str], output: Output) -> None:
+    """Raise ConfigError if the output folder has entries that readers would mix up with the new partitions."""
     first = output.partition_by[0]
     for entry in entries:
         if not entry.startswith((f"{first}=", "_", ".")):
-            raise ConfigError(f"{output.path} holds {entry}, and no folders by {first!r}. Choose another output path.")
-
-
-def _readable(column: T.StructField, flat: bool) -> Column:
-    value, kind = named_column(column.name), column.dataType
-    if isinstance(kind, VectorUDT):
-        value, kind = F.when(value.isNotNull(), vector_to_array(value)), T.ArrayType(T.DoubleType())
-    if flat and isinstance(kind, T.ArrayType | T.MapType | T.StructType):
-        value = F.to_json(value)
-    return value.alias(column.name)
+            raise ConfigError(
+                f"{output.path} contains {entry}, so it is not partitioned by {first!r}. Choose another output path."
+            )

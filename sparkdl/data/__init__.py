@@ -1,7 +1,8 @@
-"""From tables to shards, and from shards to minibatches. `sparkdl.data.spark.materialize` holds what needs Spark."""
+"""Data specification, file reading, feature encoding and sharding. Only `sparkdl.data.spark` needs Spark."""
 
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io.files import read_path
+from sparkdl.data.io.options import DataFiles
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import Packing, resolve
@@ -25,6 +26,7 @@ __all__ = [
     "Category",
     "ColorJitter",
     "Cutout",
+    "DataFiles",
     "DataInfo",
     "DataSpec",
     "Flip",

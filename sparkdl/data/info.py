@@ -12,8 +12,7 @@ from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import Packing
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import kind_from_json, kind_to_json
-from sparkdl.data.tabular.columns import check_sources
-from sparkdl.data.tabular.encoder import Preparation, TableEncoder
+from sparkdl.data.tabular.encoder import Preparation, TableEncoder, match_model
 
 __all__ = ["DataInfo", "TargetScale"]
 
@@ -84,9 +83,7 @@ class DataInfo:
 
         Errors: DataError where a column has changed its type since.
         """
-        if isinstance(self.preprocess, TableEncoder):
-            check_sources(self.preprocess.columns, packing.features.table, "the model was trained on")
-        return packing
+        return match_model(packing, self.preprocess)
 
     def train_offset(self, part: int) -> int:
         """The number, among all training rows, of a shard's first."""
@@ -145,4 +142,6 @@ def _target_scale(found: Any) -> TargetScale | None:
 def _plain_spec(spec: DataSpec) -> dict[str, Any]:
     columns = {name: kind_to_json(kind) for name, kind in spec.columns.items()}
     numbers = None if spec.numbers is None else kind_to_json(spec.numbers)
-    return asdict(replace(spec, columns={}, numbers=None)) | {"columns": columns, "numbers": numbers}
+    fields = asdict(replace(spec, columns={}, numbers=None))
+    del fields["task"]  # stored as "target"
+    return fields | {"columns": columns, "numbers": numbers}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import difflib
+import unicodedata
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -11,7 +11,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl._text import find_closest
 from sparkdl._typing import Array, Label
+from sparkdl.data.io.normalize import normalize_text
 from sparkdl.errors import DataError
 
 __all__ = ["Label", "LabelMap", "slips"]
@@ -26,19 +28,19 @@ MAX_COMPARED = 100  # classes
 def slips(rows: Mapping[Any, int]) -> Iterator[str]:
     """Sentences about labels that may be written wrongly. rows: of each label, all of one type."""
     texts = {label: count for label, count in rows.items() if isinstance(label, str)}
-    if blank := [label for label in texts if label != label.strip()]:
-        yield (
-            f"labels begin or end with a blank, as {min(blank)!r}, which is part of them. For CSV files "
-            "data.options = { ignoreLeadingWhiteSpace = true } leaves it out."
-        )
-    if len(texts) > MAX_COMPARED:
-        return
-    for label, count in sorted((label, count) for label, count in texts.items() if count <= MOST_SLIPS):
-        frequent = [other for other, more in texts.items() if more >= RARE * count]
-        if near := difflib.get_close_matches(label, frequent, 1, CLOSE):
+    if padded := [label for label in texts if label != label.strip()]:
+        yield f"some labels begin or end with whitespace, such as {min(padded)!r}. Trim them if that is unintended."
+    spellings: dict[str, str] = {}
+    for label, count in sorted(texts.items(), key=lambda item: (-item[1], item[0])):
+        folded = unicodedata.normalize("NFKC", label).casefold().strip(" .")
+        similar = spellings.setdefault(folded, label) if len(folded) > 1 else label
+        if similar == label and count <= MOST_SLIPS and len(texts) <= MAX_COMPARED:
+            frequent = [other for other, more in texts.items() if more >= RARE * count and other != label]
+            similar = find_closest(label, frequent, cutoff=CLOSE) or label
+        if similar != label:
             yield (
-                f"class {label!r} has {count:,} row{'s' * (count > 1)}, and {near[0]!r}, which is written almost like "
-                f"it, {texts[near[0]]:,}. If it is a slip, mend it: the network learns {label!r} as a class of its own."
+                f"class {label!r} ({count:,} row{'s' * (count != 1)}) looks like a misspelling of {similar!r} "
+                f"({texts[similar]:,} rows). Unless you correct it, the model learns two separate classes."
             )
 
 
@@ -131,7 +133,10 @@ class LabelMap:
     def _text_index(self, raw: Array) -> Array:
         if self.type is not str:
             raise self._wrong_type("strings")
-        place = pc.index_in(pa.array(raw, pa.string()), pa.array(self.classes, pa.string()))
+        labels, classes = pa.array(raw, pa.string()), pa.array(self.classes, pa.string())
+        place = pc.index_in(labels, classes)
+        if place.null_count:  # labels from text files are normalized, but those from other sources are not
+            place = pc.coalesce(place, pc.index_in(normalize_text(labels), normalize_text(classes)))
         return np.array(place.fill_null(-1).to_numpy(zero_copy_only=False), np.int64)
 
     def _number_index(self, raw: Array) -> Array:
@@ -162,8 +167,8 @@ class LabelMap:
     def _nearest(self, label: Label) -> str:
         """A question, where a class is written almost like this label."""
         known = [c for c in self.classes if isinstance(c, str)]
-        found = difflib.get_close_matches(label, known, 1, CLOSE) if isinstance(label, str) else []
-        return f"Is it the class {found[0]!r}? " if found else ""
+        closest = find_closest(label, known, cutoff=CLOSE) if isinstance(label, str) else None
+        return f"Did you mean {closest!r}? " if closest else ""
 
     @property
     def listed(self) -> str:

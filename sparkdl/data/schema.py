@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 import re
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from difflib import get_close_matches
 
 import numpy as np
 import pyarrow as pa
 
+from sparkdl._text import suggest
 from sparkdl._typing import Shape
 from sparkdl.data.io.arrow import (
     is_bytes,
@@ -34,7 +35,6 @@ TEXT_REMEDY = "Turn strings into numbers first, as StringIndexer and OneHotEncod
 TIME_REMEDY = "Turn times into numbers first, as unix_timestamp, hour and dayofweek do."
 PARTS_REMEDY = "Make columns of the parts that are needed."
 UNTYPED_REMEDY = "For a column of folders set spark.sql.sources.partitionColumnTypeInference.enabled = false."
-MAX_NAMED = 20  # columns that a message lists
 SCALAR_LABELS = ("bool", "int", "float", "string")
 
 
@@ -108,7 +108,7 @@ def resolve(spec: DataSpec, schema: pa.Schema) -> Packing:
     label = None if spec.label is None else _label(spec.label, spec.target, spec.dtype, schema)
     if spec.weight is not None and not is_number(plain(schema.field(spec.weight).type)):
         raise _wrong(spec.weight, schema, "a weight is a number", "Cast it, or name another column in data.weight.")
-    if spec.valid_column is not None and not pa.types.is_boolean(schema.field(spec.valid_column).type):
+    if spec.valid_column is not None and not pa.types.is_boolean(plain(schema.field(spec.valid_column).type)):
         rule = "data.valid_column is a boolean column, true for validation rows"
         raise _wrong(spec.valid_column, schema, rule, "Cast it, or make one by a comparison.")
     for name in spec.text:
@@ -123,16 +123,15 @@ def resolve(spec: DataSpec, schema: pa.Schema) -> Packing:
 
 def check_columns(wanted: Iterable[str], names: Sequence[str]) -> None:
     """Refuse a table, whose columns are `names`, that lacks one that is wanted, or has it twice."""
+    counts = Counter(names)
     for name in wanted:
-        if name not in names:
-            near = get_close_matches(name, names, 1)
-            more = f", ... ({len(names)} in all)" if len(names) > MAX_NAMED else ""
-            hint = f"Did you mean {near[0]!r}?" if near else f"The columns are {', '.join(names[:MAX_NAMED])}{more}."
+        if not counts[name]:
+            hint = suggest(name, names, noun="columns")
             if re.fullmatch(r"_c\d+", name):
                 hint += " Such names are those of CSV files without a header, which Spark reads with header = false."
             raise DataError(f"column {name!r} is not in the data. {hint}")
-        if names.count(name) > 1:
-            raise DataError(f"{names.count(name)} columns are called {name!r}. Rename or drop all but one.")
+        if counts[name] > 1:
+            raise DataError(f"{counts[name]} columns are called {name!r}. Rename or drop all but one.")
 
 
 def aligned(packing: Packing, first: Packing) -> Packing:
@@ -145,8 +144,7 @@ def aligned(packing: Packing, first: Packing) -> Packing:
 
 def _alike(mine: Field, other: Field) -> Field:
     if mine.table:
-        check_sources(other.table, mine.table, "the training data hold")
-        return mine
+        return replace(mine, table=check_sources(other.table, mine.table, "the training data has"))
     same_kind = mine.kind == other.kind or mine.kind not in SCALAR_LABELS
     for name, a, b in zip(mine.columns, mine.types, other.types, strict=True):
         if not same_kind or (mine.kind != "string" and not np.can_cast(a, b, "safe")):
@@ -176,6 +174,9 @@ def _features(spec: DataSpec, schema: pa.Schema) -> Field:
         raise _wrong(spec.features[0], schema, "encoded images are one column of bytes")
     if spec.image == "spark" and not (len(kinds) == 1 and is_image(kind)):
         raise _wrong(spec.features[0], schema, "images of Spark are one column of structs, as its reader makes them")
+    scoring_numbers = spec.label is None and not spec.columns and math.prod(spec.shape or (0,)) == len(kinds)
+    if scoring_numbers and spec.numbers is None and all(is_number(k) or is_text(k) or k == pa.null() for k in kinds):
+        return _scalars(spec, kinds)
     if spec.image == "none" and (spec.columns or not (_is_array(kinds) or all(map(is_number, kinds)))):
         return _table(spec, kinds)
     if spec.numbers is not None:

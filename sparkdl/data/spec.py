@@ -3,15 +3,25 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
+import numpy as np
+
+from sparkdl.codec import Schema
 from sparkdl.data.tabular.column_types import Kind, Number, kind_of_column
 from sparkdl.errors import ConfigError
 from sparkdl.fields import DefaultFloat
+from sparkdl.limits import MAX_SAMPLE_VALUES, check_limit
 
 __all__ = ["DataSpec"]
+
+TARGETS = {"classification": "classes", "regression": "values"}
+
+
+class _DerivedTask(str):
+    """A `task` that was derived from `target`. The type lets `dataclasses.replace` change either of the two."""
 
 
 @dataclass(frozen=True)
@@ -77,13 +87,12 @@ class DataSpec:
     target_mean: tuple[float, ...] | None = field(default=None, kw_only=True)
     target_std: tuple[float, ...] | None = field(default=None, kw_only=True)
     unlabelled: int | None = field(default=None, kw_only=True)
+    task: Literal["classification", "regression"] | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     def __post_init__(self) -> None:
-        for name in ("features", "key", "text", "missing"):
-            if isinstance(value := getattr(self, name), list):
-                object.__setattr__(self, name, tuple(value))
-        object.__setattr__(self, "columns", {name: kind_of_column(name, k) for name, k in self.columns.items()})
+        self._coerce_arguments()
         for name, value, allowed in (
+            ("task", self.task, (None, *TARGETS)),
             ("target", self.target, ("classes", "values")),
             ("image", self.image, ("none", "encoded", "spark")),
             ("resize", self.resize, ("none", "stretch", "crop")),
@@ -95,21 +104,37 @@ class DataSpec:
                 raise ConfigError(f"data.{name} is one of {', '.join(map(repr, allowed))}; got {value!r}.")
         for name, columns in (("features", self.features), ("key", self.key), ("text", self.text)):
             if not _strings(columns) or len(set(columns)) != len(columns):
-                given: Any = columns
-                example = f' Write ("{given}",).' if isinstance(given, str) else ""
-                raise ConfigError(
-                    f"data.{name} is a tuple of distinct column names, all strings; got {columns!r}.{example}"
-                )
+                raise ConfigError(f"data.{name} must be a list of distinct column names, all strings; got {columns!r}.")
         if not _strings(self.missing):
             raise ConfigError(f"data.missing is a tuple of strings; got {self.missing!r}.")
+        if self.task is not None and type(self.task) is not _DerivedTask:
+            object.__setattr__(self, "target", TARGETS[self.task])
+        object.__setattr__(self, "task", _DerivedTask("regression" if self.target == "values" else "classification"))
         self._check_numbers()
         self._check_combinations()
+
+    def _coerce_arguments(self) -> None:
+        """Convert lists, arrays, pandas indexes and single values to tuples, and dicts to column kinds."""
+        for name in ("features", "key", "text", "missing", "shape", "mean", "std", "target_mean", "target_std"):
+            if (value := getattr(self, name)) is not None:
+                object.__setattr__(self, name, _to_tuple(value))
+        columns: object = self.columns or {}
+        if not isinstance(columns, Mapping):
+            raise ConfigError(
+                f'data.columns must map column names to kinds, as in {{"id": "category"}}; got {columns!r}.'
+            )
+        object.__setattr__(self, "columns", {name: kind_of_column(name, kind) for name, kind in columns.items()})
+        object.__setattr__(self, "numbers", _to_number(self.numbers))
+        for name in ("label", "weight", "valid_column"):
+            if not isinstance(value := getattr(self, name), str | None):
+                raise ConfigError(f"data.{name} must be the name of one column; got a {type(value).__name__}.")
 
     def _check_numbers(self) -> None:
         if not self.features:
             raise ConfigError("data.features names at least one column; got none.")
-        if self.shape is not None and (not self.shape or min(self.shape) < 1):
+        if self.shape is not None and not (self.shape and all(isinstance(n, int) and n > 0 for n in self.shape)):
             raise ConfigError(f"data.shape is a list of positive sizes; got {self.shape}.")
+        check_limit("The product of data.shape", math.prod(self.shape or ()), MAX_SAMPLE_VALUES)
         if not 0.0 <= self.valid_fraction < 1.0:
             raise ConfigError(f"data.valid_fraction lies in [0, 1); got {self.valid_fraction}.")
         if not math.isfinite(self.scale) or self.scale == 0.0:
@@ -164,6 +189,22 @@ class DataSpec:
     def for_scoring(self) -> DataSpec:
         """The same features without label, weight, key and split: what a prediction reads."""
         return replace(self, label=None, weight=None, key=(), text=(), valid_fraction=0.0, valid_column=None)
+
+
+def _to_tuple(value: Any) -> tuple[Any, ...]:
+    """Convert an iterable or a single value to a tuple of Python objects. Sets are sorted, for a reproducible order."""
+    if isinstance(value, str) or not isinstance(value, Iterable):
+        value = [value]
+    items = sorted(value, key=str) if isinstance(value, set | frozenset) else value
+    return tuple(item.item() if isinstance(item, np.generic) else item for item in items)
+
+
+def _to_number(value: object) -> Number | None:
+    """Convert the `numbers` argument: a Number, a dict of its arguments, or the name of a scaling method."""
+    if value is None or isinstance(value, Number):
+        return value
+    number: Number = Schema().from_python(Number, {"scale": value} if isinstance(value, str) else value, "numbers")
+    return number
 
 
 def _check_moments(of: str, each: str, mean: tuple[float, ...] | None, std: tuple[float, ...] | None) -> None:

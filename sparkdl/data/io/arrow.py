@@ -1,6 +1,8 @@
-"""Questions about Arrow types, whichever of its layouts a column has."""
+"""Predicates and conversions for Arrow types."""
 
 from __future__ import annotations
+
+from collections.abc import Callable
 
 import pyarrow as pa
 
@@ -9,57 +11,81 @@ __all__ = [
     "is_identifier",
     "is_image",
     "is_list",
+    "is_list_view",
     "is_number",
     "is_text",
     "is_vector",
     "is_whole",
+    "map_leaf_types",
     "plain",
     "wider",
 ]
 
-VECTOR_FIELDS = ["type", "size", "indices", "values"]  # Spark ML's vectors, dense and sparse, as Arrow shows them
+VECTOR_FIELDS = ["type", "size", "indices", "values"]  # the Arrow struct of a dense or sparse Spark ML vector
 IMAGE_FIELDS = ["height", "width", "nChannels", "mode", "data"]
+STANDARD_TYPES = {pa.string_view().id: pa.string(), pa.binary_view().id: pa.binary(), pa.float16().id: pa.float32()}
 
 
 def plain(kind: pa.DataType) -> pa.DataType:
-    """The type of the values that a dictionary-encoded column stands for; any other type as it is."""
-    return kind.value_type if pa.types.is_dictionary(kind) else kind
+    """Return the logical type of a column, without dictionary, run-end, view or extension encoding."""
+    if isinstance(kind, pa.BaseExtensionType):
+        return plain(kind.storage_type)
+    if pa.types.is_dictionary(kind) or pa.types.is_run_end_encoded(kind):
+        return plain(kind.value_type)
+    if is_list(kind) or is_list_view(kind):
+        element = plain(kind.value_type)
+        return kind if is_list(kind) and element == kind.value_type else pa.large_list(element)
+    if pa.types.is_decimal(kind) and kind.precision <= 38:
+        return pa.decimal128(kind.precision, kind.scale)
+    return STANDARD_TYPES.get(kind.id, kind)
+
+
+def map_leaf_types(kind: pa.DataType, replace: Callable[[pa.DataType], pa.DataType]) -> pa.DataType:
+    """Apply `replace` to every type inside nested lists and structs."""
+    if pa.types.is_struct(kind):
+        return pa.struct([field.with_type(map_leaf_types(field.type, replace)) for field in kind])
+    return pa.list_(map_leaf_types(kind.value_type, replace)) if is_list(kind) else replace(kind)
+
+
+def is_list_view(kind: pa.DataType) -> bool:
+    """Return whether a type is a list view."""
+    return bool(pa.types.is_list_view(kind) or pa.types.is_large_list_view(kind))
 
 
 def is_number(kind: pa.DataType) -> bool:
-    """Integers, floats, decimals and booleans."""
+    """Return whether a type is an integer, float, decimal or boolean."""
     t = pa.types
     return bool(t.is_integer(kind) or t.is_floating(kind) or t.is_decimal(kind) or t.is_boolean(kind))
 
 
 def is_list(kind: pa.DataType) -> bool:
-    """Lists of any of Arrow's layouts."""
+    """Return whether a type is a list, large list or fixed-size list."""
     return bool(pa.types.is_list(kind) or pa.types.is_large_list(kind) or pa.types.is_fixed_size_list(kind))
 
 
 def is_text(kind: pa.DataType) -> bool:
-    """Strings of any of Arrow's layouts."""
+    """Return whether a type is any kind of string."""
     return bool(pa.types.is_string(kind) or pa.types.is_large_string(kind) or pa.types.is_string_view(kind))
 
 
 def is_vector(kind: pa.DataType) -> bool:
-    """A vector of Spark ML as Arrow shows it."""
+    """Return whether a type is the struct of a Spark ML vector."""
     return bool(pa.types.is_struct(kind)) and [kind.field(i).name for i in range(kind.num_fields)] == VECTOR_FIELDS
 
 
 def is_image(kind: pa.DataType) -> bool:
-    """An image as Spark's reader of images gives it."""
+    """Return whether a type is the struct that Spark's image data source produces."""
     return bool(pa.types.is_struct(kind)) and set(IMAGE_FIELDS) <= {f.name for f in kind}
 
 
 def is_bytes(kind: pa.DataType) -> bool:
-    """Byte strings of any length."""
+    """Return whether a type is any kind of binary."""
     t = pa.types
     return bool(t.is_binary(kind) or t.is_large_binary(kind) or t.is_fixed_size_binary(kind))
 
 
 def is_whole(kind: pa.DataType) -> bool:
-    """Whether int64 holds every value: not those of uint64, which Spark reads as decimal(20, 0)."""
+    """Return whether int64 holds every value of a type. This excludes uint64, which Spark reads as decimal(20, 0)."""
     t = pa.types
     if t.is_decimal(kind):
         return bool(kind.scale == 0 and kind.precision <= 18)
@@ -67,12 +93,12 @@ def is_whole(kind: pa.DataType) -> bool:
 
 
 def is_identifier(kind: pa.DataType) -> bool:
-    """Whether values are whole numbers, whatever their size; databases keep ids as decimal(38, 0)."""
+    """Return whether a type holds integers of any size. Databases often store IDs as decimal(38, 0)."""
     return bool(pa.types.is_integer(kind) or (pa.types.is_decimal(kind) and kind.scale == 0))
 
 
 def wider(a: pa.DataType, b: pa.DataType) -> pa.DataType | None:
-    """The narrowest type that holds the values of both, as double for int64 and float; None where there is none."""
+    """Return the narrowest common type of `a` and `b`, such as double for int64 and float, or None if there is none."""
     if a == b:
         return a
     try:

@@ -12,21 +12,53 @@ import pyarrow.compute as pc
 
 from sparkdl._typing import Array
 from sparkdl.data.io.arrow import is_image, is_list, is_text
+from sparkdl.data.io.normalize import normalize_layout, parse_floats, trim_and_mask
 from sparkdl.data.schema import Field
 from sparkdl.data.shards.records import record
 from sparkdl.data.stats.invalid_rows import Findings
 from sparkdl.data.vision.decode import decode, unpack_image
 from sparkdl.errors import DataError
+from sparkdl.limits import MAX_LABEL_BYTES
 
 TOO_LARGE = "too large for float32"
 
-__all__ = ["column", "matrix", "nulls", "numbers", "numeric", "scalar"]
+__all__ = [
+    "column",
+    "drop_oversized",
+    "matrix",
+    "nulls",
+    "numbers",
+    "numeric",
+    "read_floats",
+    "report_unparsed",
+    "scalar",
+]
 
 
 def column(batch: pa.RecordBatch, name: str) -> pa.Array:
     """A column of a batch, its dictionary resolved."""
-    values = batch.column(name)
-    return values.dictionary_decode() if pa.types.is_dictionary(values.type) else values
+    return normalize_layout(batch.column(name))
+
+
+def report_unparsed(name: str, reason: str, original: pa.Array, parsed: pa.Array, problems: Findings) -> pa.Array:
+    """Report the rows that became null when `original` was converted to `parsed`, and return `parsed`."""
+    if parsed.null_count > original.null_count:
+        rows = np.flatnonzero(nulls(parsed) & ~nulls(original))
+        problems.add(name, reason, rows, original[int(rows[0])].as_py())
+    return parsed
+
+
+def read_floats(name: str, texts: pa.Array, problems: Findings, decimal: str = ".") -> pa.Array:
+    """Parse trimmed strings as float64, reporting the rows that are not numbers."""
+    return report_unparsed(name, "not a number", texts, parse_floats(texts, decimal), problems)
+
+
+def drop_oversized(name: str, texts: pa.Array, max_bytes: int, problems: Findings) -> pa.Array:
+    """Replace strings longer than `max_bytes` with null, reporting their rows."""
+    if texts.nbytes <= max_bytes or not (too_long := pc.greater(pc.binary_length(texts), max_bytes)).true_count:
+        return texts
+    reason = f"longer than the limit of {max_bytes:,} bytes"
+    return report_unparsed(name, reason, texts, pc.if_else(too_long, None, texts), problems)
 
 
 def numbers(values: pa.Array, dtype: Any) -> Array:
@@ -70,7 +102,7 @@ def scalar(field: Field, batch: pa.RecordBatch, found: Findings) -> pa.Array:
     null = nulls(values)
     found.add(field.name, "null", np.flatnonzero(null), "null")
     if is_text(values.type):
-        return values.cast(pa.string()).fill_null("")
+        return drop_oversized(field.name, values.cast(pa.string()), MAX_LABEL_BYTES, found).fill_null("")
     y = numbers(values, field.dtype)
     _check_finite(field, field.name, y[:, None], values, found)
     return pa.array(y + 0.0 if y.dtype.kind == "f" else y)  # -0.0 equals 0.0
@@ -86,8 +118,11 @@ def _scalars(field: Field, batch: pa.RecordBatch, found: Findings) -> Array:
         rows = np.empty(batch.num_rows, packed.dtype)
         x, targets = rows.view(f"V{rows.itemsize}")[:, None], packed.columns(rows)
     for name, target in zip(field.columns, targets, strict=True):
-        values = column(batch, name)
-        target[:] = y = numbers(values, target.dtype)
+        parsed = values = column(batch, name)
+        if is_text(values.type) or pa.types.is_null(values.type):
+            values = trim_and_mask(values, ("",))
+            parsed = read_floats(name, values, found)
+        target[:] = y = numbers(parsed, target.dtype)
         _check_finite(field, name, y[:, None], values, found)
         if values.null_count:
             null = np.flatnonzero(nulls(values))

@@ -1,153 +1,222 @@
-"""CSV files a few MiB at a time, with column types that suit all of their rows.
+"""CSV syntax: detection of the separator and header, and strict parsing into string columns.
 
-They hold UTF-8, or what their byte-order mark says, and commas between columns.
+PyArrow splits the fields. It accepts stray and unclosed quotes silently, so each block is validated first.
 """
 
 from __future__ import annotations
 
-import codecs
-import io
-import logging
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+import re
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import replace
+from functools import reduce
 
 import pyarrow as pa
 import pyarrow.compute as pc
 from pyarrow import csv
 
-from sparkdl.data.io.arrow import is_number, is_text, wider
+from sparkdl.data.io.decoding import Layout, ReadState, check_record_size, count_lines
+from sparkdl.data.io.normalize import normalize_string
+from sparkdl.data.io.options import OPTION_HELP, ReaderOptions
 from sparkdl.errors import DataError
 
-__all__ = ["csv_batches", "csv_schema"]
+SEPARATORS = (",", ";", "\t", "|")
+HEAD_ROWS = 50  # examined to find the separator and the header
+HEAD_FIELDS = 5000  # wide files are judged on fewer rows
 
-log = logging.getLogger(__name__)
-
-BLOCK = 16 << 20  # bytes of text at once
-MARKS = {  # the longer ones first
-    codecs.BOM_UTF32_LE: "utf-32",
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
-GAPS = [*csv.ConvertOptions().null_values, "?"]  # what stands for a gap among numbers; text keeps it here
-SEPARATORS = ";\t|"  # that other programs write
+Row = tuple[list[str], int]  # the fields, and the byte offset of the row's end
 
 
-def csv_schema(path: str, text: Sequence[str] = ()) -> pa.Schema:
-    """Names and types, found by reading the whole file: whole numbers become float64 where a later row has a fraction,
-    and whatever does not go together becomes text. Columns named in `text` are text.
+class BackslashQuoteError(DataError):
+    """A field is invalid as standard CSV, but contains a quote after a backslash, as Spark writes by default."""
 
-    Errors: DataError for another encoding or separator, and for lines above the names of the columns.
+
+def detect_csv_layout(
+    head: bytes, layout: Layout, options: ReaderOptions, expected: Collection[str], state: ReadState
+) -> Layout:
+    """Find the separator, header row and column names in the first block of a file.
+
+    The best separator reveals the most `expected` column names, and then gives rows of the most uniform width.
+    `layout.sep` wins ties.
     """
-    types: dict[str, pa.DataType] = {}
-    names: list[str] = []
-    for table in _tables(path, dict.fromkeys(text, pa.string())):
-        names = table.column_names
-        for field, values in zip(table.schema, table.columns, strict=True):
-            if pa.types.is_binary(field.type):
-                raise _not_utf8(path)
-            known = types.get(field.name, field.type)
-            types[field.name] = wider(known, field.type) or pa.string()
-            if is_number(known) and is_text(field.type):
-                _explain(path, field.name, known, values)
-    return pa.schema([(name, types[name]) for name in names])
+    start = _skip_lines(head, options.skip_rows or 0)
+    separators = [options.sep] if options.sep else list(dict.fromkeys((layout.sep, *SEPARATORS)))
+    if hint := re.match(rb'"?sep=([\t -~])"?(?:\r\n?|\n)', head):  # written for Excel
+        start, separators = max(start, hint.end()), [options.sep or hint[1].decode()]
+    wanted = set(map(_fold_name, expected))
+    candidates = []
+    for sep in separators:
+        if rows := _split_head(head, start, sep, options.quote):
+            index = _find_header(rows, wanted) if options.header and options.skip_rows is None else 0
+            fields = rows[index][0]
+            uniform = sum(len(row) == len(fields) for row, _ in rows[index:]) / len(rows)
+            score = (len(wanted.intersection(map(_fold_name, fields))), (len(fields) > 1) * uniform, uniform)
+            candidates.append((score, sep, rows, index))
+    if not candidates:
+        return layout
+    _, sep, rows, index = max(candidates, key=lambda candidate: candidate[0])
+    fields, end = rows[index]
+    if index:
+        state.warnings.add(f"has {index} row(s) above the header, which were skipped. The option skipRows sets this.")
+    body = [row for row, _ in rows[index + 1 :]]
+    if body and all(len(row) == len(fields) + 1 and not row[-1] for row in body):  # only data rows end in a separator
+        fields = [*fields, ""]
+    names = _name_columns(fields if options.header else [""] * len(fields), expected, state.path)
+    return replace(layout, sep=sep, names=names, skip_lines=count_lines(head[: end if options.header else start]))
 
 
-def csv_batches(path: str, schema: pa.Schema) -> Iterator[pa.RecordBatch]:
-    """The columns of the schema, in its types."""
-    types = {field.name: field.type for field in schema}
-    for table in _tables(path, types, schema.names):
-        yield from table.to_batches()
+def _fold_name(name: str) -> str:
+    return normalize_string(name).casefold()
 
 
-def _tables(path: str, types: Mapping[str, pa.DataType], columns: list[str] | None = None) -> Iterator[pa.Table]:
-    convert = csv.ConvertOptions(column_types=types, include_columns=columns, null_values=GAPS)
-    names: list[str] | None = None
-    with _opened(path) as stream:
-        while block := _lines(stream):
-            if names is None:
-                names = _names(path, block)
-                read = csv.ReadOptions()
-            else:
-                read = csv.ReadOptions(column_names=names)
-            try:
-                table = csv.read_csv(pa.BufferReader(block), read_options=read, convert_options=convert)
-            except pa.ArrowInvalid as e:
-                if len(names) > 1 or "Expected 1 columns" not in str(e):
-                    raise
-                raise DataError(
-                    f"{path}: the first line, {names[0]!r}, names one column, but there are more below. Is it a title? "
-                    f"Remove what stands above the names of the columns. {_by_pandas('skiprows=1')}"
-                ) from e
-            yield _with_gaps(table)
+def _skip_lines(block: bytes, lines: int) -> int:
+    """Return the byte offset after the given number of lines."""
+    return max((end.end() for _, end in zip(range(lines), re.finditer(rb"\r\n?|\n", block), strict=False)), default=0)
 
 
-@contextmanager
-def _opened(path: str) -> Iterator[io.BufferedReader]:
-    """The file's text as UTF-8, decompressed by the name's ending."""
-    with pa.input_stream(path) as stream:
-        start = stream.read(4)
-    encoding = next((name for mark, name in MARKS.items() if start.startswith(mark)), None)
-    with pa.input_stream(path) as stream:
-        plain = stream if encoding is None else pa.transcoding_input_stream(stream, encoding, "utf-8")
-        with io.BufferedReader(plain) as text:
-            yield text
+def _split_head(head: bytes, start: int, sep: str, quote: str) -> list[Row]:
+    """Split the first non-empty rows, tolerating misplaced quotes."""
+    s, q = re.escape(sep), re.escape(quote or "\0")
+    field = re.compile(rf"(?: *{q}([^{q}]*(?:{q}{q}[^{q}]*)*){q} *?|([^{s}\r\n]*))(?:({s})|\r\n?|\n)".encode())
+    rows, fields, total = list[Row](), list[str](), 0
+    for match in field.finditer(head, start):
+        fields.append(match[2].decode() if match[1] is None else match[1].decode().replace(2 * quote, quote))
+        if match[3] is None:
+            if any(map(str.strip, fields)):
+                rows.append((fields, match.end()))
+            total, fields = total + len(fields), []
+            if len(rows) >= HEAD_ROWS or (total > HEAD_FIELDS and len(rows) > 5):
+                break
+    return rows
 
 
-def _names(path: str, block: bytes) -> list[str]:
-    """The columns by the first line. Errors: DataError for another encoding or separator."""
-    try:
-        names: list[str] = csv.read_csv(pa.BufferReader(block[: block.find(b"\n") + 1] or block)).column_names
-    except UnicodeDecodeError as e:
-        raise _not_utf8(path) from e
-    found = next((mark for mark in SEPARATORS if mark in names[0]), None) if len(names) == 1 else None
-    if found is not None:
-        raise DataError(
-            f"{path} has {found!r} between its columns. Save it with commas. {_by_pandas(f'sep={found!r}')} "
-            'If its numbers have decimal commas, add decimal=",". With Spark, set data.options.'
+def _find_header(rows: Sequence[Row], wanted: set[str]) -> int:
+    """Return the index of the first row with the most wanted names, or else of the first mostly filled row."""
+    matches = [len(wanted.intersection(map(_fold_name, row))) for row, _ in rows]
+    if max(matches):
+        return matches.index(max(matches))
+    widths = Counter(len(row) for row, _ in rows)
+    width = max(widths, key=lambda size: (widths[size], size))
+    filled = [sum(bool(cell.strip()) for cell in row) for row, _ in rows]
+    fullest = max(count for count, (row, _) in zip(filled, rows, strict=True) if len(row) == width)
+    # pandas leaves the name of its index column empty.
+    return next(i for i, (row, _) in enumerate(rows) if 2 * (filled[i] + (not row[0])) > fullest)
+
+
+def _name_columns(fields: Sequence[str], expected: Collection[str], path: str) -> tuple[str, ...]:
+    """Return unique column names, spelled as in `expected` where only letter case or whitespace differs."""
+    exact = set(expected)
+    names = [name if name in exact else name.strip() or f"_c{i}" for i, name in enumerate(fields)]
+    spellings = {_fold_name(name): name for name in sorted(exact.difference(names))}
+    names = [name if name in exact else spellings.get(_fold_name(name), name) for name in names]
+    counts = Counter(names)
+    for name in expected:
+        if counts[name] > 1:
+            raise DataError(f"{path}: {counts[name]} columns are called {name!r}. Rename or drop all but one.")
+    for i, name in enumerate(names):
+        if counts[name] > 1:
+            while name in names or name in counts:
+                name += str(i)
+            names[i] = name
+    return tuple(names)
+
+
+class CsvParser:
+    """Parses blocks of CSV lines into batches of string columns, with null for empty fields."""
+
+    def __init__(self, layout: Layout, options: ReaderOptions, state: ReadState) -> None:
+        self._layout, self._options, self._state = layout, options, state
+        self._quote = options.quote.encode()
+        s, q, e = (rf"\x{ord(char or chr(0)):02x}" for char in (layout.sep, options.quote, layout.escape))
+        pad = "" if layout.sep == " " else " *"
+        plain, escaped = (f"[^{q}{e}]", f"{q}{q}|{e}.") if layout.escape else (f"[^{q}]", f"{q}{q}")
+        content = f"{plain}*(?:(?:{escaped}){plain}*)*"
+        one_line = content.replace("[^", r"[^\r\n")
+        unquoted = rf"[^{q}{s}\r\n ][^{s}\r\n]*"
+        field = f"{pad}(?:{q}{content}{q}{pad}|{unquoted})?"
+        self._simple_block = rf"^(?:(?:{q}{one_line}{q}|{pad}(?:{unquoted})?)[{s}\r\n])*$"
+        self._record = re.compile(rf"{field}(?:{s}{field})*(?:\r\n?|\n)".encode(), re.S)
+        self._open_record = re.compile(rf"(?:{field}{s})*{pad}{q}{content}\Z".encode(), re.S)
+        self._quoted_field = re.compile(rf"(?<![^{s}\r\n]){pad}{q}({content}){q}{pad}".encode(), re.S)
+        self._escaped = re.compile(f"{e}([{q}{e}])".encode())
+
+    def parse(self, blocks: Iterable[bytes], at_start: bool) -> Iterator[pa.RecordBatch]:
+        """Yield the rows of consecutive blocks. `at_start` says whether they begin at the top of the file."""
+        state, rest = self._state, b""
+        for lines in blocks:
+            block = rest + lines
+            if at_start and state.line <= self._layout.skip_lines:
+                start = _skip_lines(block, self._layout.skip_lines + 1 - state.line)
+                state.line += count_lines(block[:start])
+                block = block[start:]
+            block, rest = self._take_records(block)
+            if block and self._layout.names:
+                yield from self._split_fields(block).to_batches()
+            state.line += count_lines(block)
+            check_record_size(len(rest), state)
+        if rest:
+            raise self._build_quote_error(rest, 0, "a quoted field is never closed, so the file may be truncated")
+
+    def _take_records(self, block: bytes) -> tuple[bytes, bytes]:
+        """Split a block into complete records, rewritten as standard CSV, and an unfinished last record."""
+        if not self._quote or self._quote not in block:
+            return block, b""
+        if pc.match_substring_regex(pa.array([block], pa.large_binary()), self._simple_block)[0].as_py():
+            return self._quoted_field.sub(self._requote, block) if self._layout.escape else block, b""
+        end = records = 0
+        while match := self._record.match(block, end):
+            end, records = match.end(), records + 1
+        if end < len(block) and not self._open_record.match(block, end):
+            raise self._build_quote_error(block, end, "a quoted field has text after its closing quote")
+        self._state.multiline |= records != count_lines(block)
+        return self._quoted_field.sub(self._requote, block[:end]), block[end:]
+
+    def _requote(self, field: re.Match[bytes]) -> bytes:
+        """Rewrite a quoted field without padding and with doubled instead of escaped quotes."""
+        content, quote = field[1], self._quote
+        if self._layout.escape:
+            content = self._escaped.sub(lambda match: match[1].replace(quote, 2 * quote), content)
+        return quote + content + quote
+
+    def _build_quote_error(self, block: bytes, offset: int, problem: str) -> DataError:
+        advice = 'Fix the line, or set the option quote to "" if quotes are ordinary characters in this file.'
+        return self._build_error(block, offset, f"{problem}. {advice}")
+
+    def _build_error(self, block: bytes, offset: int, message: str) -> DataError:
+        error = BackslashQuoteError if self._quote and b"\\" + self._quote in block else DataError
+        return error(f"{self._state.locate(block, offset)}: {message} {OPTION_HELP}")
+
+    def _split_fields(self, block: bytes) -> pa.Table:
+        layout, options, malformed = self._layout, self._options, []
+
+        def handle_invalid(row: csv.InvalidRow) -> str:
+            if not row.text.strip(f" \t\x1a{layout.sep}") or row.text == "```":
+                return "skip"
+            malformed.append(row)
+            return "skip" if options.mode == "DROPMALFORMED" else "error"
+
+        read = csv.ReadOptions(column_names=layout.names, use_threads=False, block_size=len(block) + 1)
+        parse = csv.ParseOptions(
+            delimiter=layout.sep,
+            quote_char=options.quote or False,
+            newlines_in_values=True,
+            invalid_row_handler=handle_invalid,
         )
-    return names
-
-
-def _not_utf8(path: str) -> DataError:
-    return DataError(
-        f"{path} holds text in another encoding than UTF-8, such as windows-1252. Save it as UTF-8. "
-        + _by_pandas('encoding="cp1252"')
-    )
-
-
-def _by_pandas(option: str) -> str:
-    return f"Or read it in Python: pandas.read_csv(path, {option}) gives a DataFrame to train on."
-
-
-def _with_gaps(table: pa.Table) -> pa.Table:
-    """Empty text as null, as Spark reads it; in columns of numbers Arrow has done so."""
-    for i, field in enumerate(table.schema):
-        if is_text(field.type):
-            values = table.column(i)
-            table = table.set_column(i, field, pc.if_else(pc.equal(values, ""), None, values))
-    return table
-
-
-def _lines(stream: io.BufferedReader) -> bytes:
-    """About BLOCK bytes that end with a row: after a line, and not within quotes."""
-    block = stream.read(BLOCK) + stream.readline()
-    quotes, more = block.count(b'"'), b""
-    while quotes % 2 and len(more) < BLOCK and (line := stream.readline()):
-        more += line
-        quotes += line.count(b'"')
-    return block + more
-
-
-def _explain(path: str, name: str, known: pa.DataType, values: pa.ChunkedArray) -> None:
-    """Name the value that makes a column text: it is often a mistake."""
-    odd = next((v for v in pc.unique(values).to_pylist() if v and not _is_number(v)), "")
-    log.warning("column %r of %s is text: it holds %r among values of type %s", name, path, odd, known)
-
-
-def _is_number(value: str) -> bool:
-    try:
-        float(value)
-    except ValueError:
-        return False
-    return True
+        types, nulls = dict.fromkeys(layout.names, pa.string()), ["", options.null_value]
+        convert = csv.ConvertOptions(check_utf8=False, column_types=types, null_values=nulls, strings_can_be_null=True)
+        try:
+            table = csv.read_csv(pa.BufferReader(block), read, parse, convert)
+        except pa.ArrowInvalid:
+            if not malformed:
+                raise
+            row = malformed[0]
+            match = re.search(rb"(?<![^\r\n])" + re.escape(row.text.encode()) + rb"[\r\n]", block)
+            message = (
+                f"expected {row.expected_columns} fields separated by {layout.sep!r}, but found {row.actual_columns}: "
+                f'{row.text[:80]!r}. Fix the line, or set the option mode to "DROPMALFORMED" to skip such lines.'
+            )
+            raise self._build_error(block, match.start() if match else 0, message) from None
+        self._state.dropped += len(malformed)
+        if not layout.keep_empty_rows and all(column.null_count for column in table.columns):
+            table = table.filter(reduce(pc.or_, (column.is_valid() for column in table.columns)))
+        return table

@@ -1,169 +1,324 @@
-"""Parquet and CSV files read without Spark: one after the other, a few MiB at a time, all with the same columns."""
+"""Streaming reader for Parquet, CSV and JSON Lines files, on disk or in an object store, without Spark."""
 
 from __future__ import annotations
 
+import logging
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
 
 import pyarrow as pa
 import pyarrow.parquet as pq
+from pyarrow import fs
 
+from sparkdl._text import suggest
+from sparkdl.credentials import redact
+from sparkdl.data.info import DataInfo
+from sparkdl.data.io import decoding
 from sparkdl.data.io.arrow import plain, wider
-from sparkdl.data.io.csv import csv_batches, csv_schema
-from sparkdl.data.io.hive_partitions import partition_types, partition_values
+from sparkdl.data.io.hive_partitions import parse_partitions, partition_types
+from sparkdl.data.io.normalize import normalize_layout
+from sparkdl.data.io.options import COMPRESSIONS, OPTION_FIELDS, TEXT_FORMATS, DataFiles, ReaderChoices, detect_format
+from sparkdl.data.io.text_table import ScanResult, Split, TextReader
 from sparkdl.data.schema import check_columns
-from sparkdl.errors import DataError
+from sparkdl.data.spec import DataSpec
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.storage.filesystems import arrow_filesystem
 
-__all__ = ["existing", "parquet_batches", "read_path"]
+__all__ = ["FileTable", "conform_batch", "existing", "open_files", "parquet_batches", "read_path"]
+
+log = logging.getLogger(__name__)
 
 BATCH_ROWS = 10_000
-BATCH_BYTES = 16 << 20  # of a batch of wide rows, such as images
-READ_BYTES = 64 << 10  # read at once of each column: without it whole row groups are held
-CSV = (".csv", ".csv.gz", ".csv.bz2")
+BATCH_BYTES = 16 << 20  # bounds batches of wide rows, such as images
+READ_BYTES = 64 << 10  # read buffer per column; without one, PyArrow loads whole row groups
+REMOTE_READ_BYTES = 4 << 20  # larger, because each read is a request
 
 
-class _File(NamedTuple):
-    """A file, the columns that it holds, and the values that its folders give to further ones."""
+@dataclass(frozen=True)
+class _File:
+    """A data file: its name for messages, its location, and the partition values of its folders."""
 
+    name: str
+    filesystem: fs.FileSystem
     path: str
+    partitions: dict[str, str | None]
+
+    def read_chunks(self) -> Iterator[bytes]:
+        compression = COMPRESSIONS.get(self.path.lower().rpartition(".")[2])
+        with _translate_errors(self.name), self.filesystem.open_input_stream(self.path, compression) as stream:
+            yield from iter(partial(stream.read, decoding.BLOCK_BYTES), b"")
+
+
+@dataclass(frozen=True)
+class FileTable:
+    """Data files with one common schema, as returned by `open_files`.
+
+    Attributes:
+        schema: The selected columns.
+        all_names: Names of all columns in the files, selected or not.
+        choices: Reader options and detected formats. Empty for Parquet.
+    """
+
     schema: pa.Schema
-    folders: dict[str, str | None]
+    all_names: Sequence[str]
+    choices: ReaderChoices
+    _files: Sequence[_File]
+    _read: Callable[[_File, Sequence[str]], Iterator[pa.RecordBatch]]
+
+    def require(self, names: Collection[str], path: str | os.PathLike[str]) -> None:
+        """Raise DataError, naming `path`, unless the files have all of the named columns."""
+        try:
+            check_columns(names, self.all_names)
+        except DataError as error:
+            no_header = self.choices.detected.get("format") == "csv" and set(names).isdisjoint(self.all_names)
+            hint = " If the file has no header row, set the reader option header to false." if no_header else ""
+            raise DataError(f"{redact(os.fspath(path))}: {error}{hint}") from None
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        """Read all files in order, a few MiB at a time."""
+        for file in self._files:
+            with _translate_errors(file.name):
+                for batch in self._read(file, [name for name in self.schema.names if name not in file.partitions]):
+                    yield conform_batch(batch, self.schema, file.partitions, file.name)
 
 
 def read_path(
     path: str | os.PathLike[str], columns: Sequence[str] | None = None, text: Sequence[str] = ()
 ) -> Iterator[pa.RecordBatch]:
-    """Batches of the Parquet or CSV file, or of the folder of such files, at `path`; all columns where None are named.
+    """Read Parquet, CSV or JSON Lines files as a stream of Arrow batches.
 
-    Folders named `key=value` become columns, whose types follow from all their values as in Spark: whole numbers,
-    numbers, dates, otherwise text. `text` names columns of folders and of CSV files that stay text, such as `04`.
-    A column that files hold in different types gets the one that holds the values of all; where a file lacks it, it is
-    null. Memory: a batch of at most BATCH_ROWS and about BATCH_BYTES.
+    Columns are matched by name and widened to a type that holds the values of all files. A column is null for the rows
+    of a file that lacks it. Folders named `key=value` become columns, as in Spark.
 
-    Errors: DataError for a file that is damaged, for a column that is absent or of types that do not go together.
+    Args:
+        path: File, folder or object-store URL. Use `DataFiles` to add reader options.
+        columns: Columns to read. Defaults to all.
+        text: Columns of text files or folders that stay strings even if they look like numbers, such as "04".
+
+    Yields:
+        Batches of a few MiB, all with the same schema.
+
+    Raises:
+        DataError: If a file is missing, malformed or ambiguous, or a column is absent or has incompatible types.
+        ConfigError: If the format or a reader option is invalid or needs Spark.
     """
-    where = existing(path)
-    names = [str(p) for p in _listed(where)]
-    is_csv = any(name.endswith(CSV) for name in names)
-    files = [_File(name, _schema(name, is_csv, text), partition_values(name, where)) for name in names]
-    folders = partition_types([file.folders for file in files], text)
-    schema = _merged(files, columns, folders)
-    for file in files:
-        inside = [field.name for field in file.schema if field.name in schema.names and field.name not in folders]
-        try:
-            if is_csv:
-                batches = csv_batches(file.path, pa.schema([schema.field(name) for name in inside]))
-            else:
-                batches = parquet_batches(file.path, inside)
-            for batch in batches:
-                yield _conformed(batch, schema, file, folders)
-        except (OSError, pa.ArrowException) as e:
-            raise DataError(f"{file.path} cannot be read; is it damaged, or not complete? ({e})") from e
+    table = open_files(path, columns=columns, text=text)
+    table.require(columns or (), path)
+    yield from table.batches()
+
+
+def open_files(
+    path: str | os.PathLike[str],
+    *,
+    spec: DataSpec | None = None,
+    info: DataInfo | None = None,
+    like: FileTable | None = None,
+    columns: Collection[str] | None = None,
+    expect: Collection[str] = (),
+    text: Collection[str] = (),
+) -> FileTable:
+    """List the data files at a path and determine their schema. Text files are scanned completely.
+
+    Args:
+        path: File, folder, object-store URL or `DataFiles`.
+        spec: Data spec for training. It restricts the types of the columns that it describes.
+        info: Data description of a trained model, whose column types and reader choices apply.
+        like: Training files whose reader choices apply, when opening validation or test files.
+        columns: Columns to keep. Absent ones are ignored. Defaults to all.
+        expect: Further column names that help to find a CSV header.
+        text: Further columns that stay strings.
+
+    Raises:
+        DataError: If a file is missing, malformed or ambiguous.
+        ConfigError: If the format or a reader option is invalid or needs Spark.
+    """
+    source = path if isinstance(path, DataFiles) else DataFiles(path)
+    files = _list_files(os.fspath(source))
+    file_format = detect_format([file.path for file in files], source.format) or "parquet"
+    choices = None if like is None else like.choices
+    reader = TextReader(
+        file_format, source.options, spec=spec, info=info, like=choices, columns=columns, expect=expect, text=text
+    )
+    _check_supported(reader, source.options)
+    partitions = partition_types([file.partitions for file in files], reader.text_columns)
+    if file_format == "parquet":
+        return _open_parquet(files, columns, partitions)
+    return _open_text(files, reader, partitions, redact(os.fspath(source)))
+
+
+def _check_supported(reader: TextReader, options: Mapping[str, object]) -> None:
+    """Raise ConfigError for a format or option that only Spark implements."""
+    advice = "Pass a Spark DataFrame, or remove training.master from the configuration."
+    if reader.format not in ("parquet", *TEXT_FORMATS):
+        raise ConfigError(f"Without Spark, the format must be parquet, csv or json; got {reader.format!r}. {advice}")
+    if reader.format == "parquet" and options:
+        raise ConfigError(f"Reader options for Parquet files require Spark; got {', '.join(options)}. {advice}")
+    for name in reader.options.unsupported:
+        if name in OPTION_FIELDS:
+            raise ConfigError(f"The reader option {name}={reader.all_options[name]!r} is invalid or requires Spark.")
+        if name in options:
+            hint = suggest(name, OPTION_FIELDS, noun="options")
+            raise ConfigError(f"The reader option {name!r} is unknown or requires Spark. {hint}")
+        log.warning("ignoring the model's reader option %r, which requires Spark", name)
+
+
+def _open_text(files: list[_File], reader: TextReader, partitions: Mapping[str, pa.DataType], path: str) -> FileTable:
+    def scan(layouts: Mapping[str, decoding.Layout] | None) -> Iterator[ScanResult]:
+        for file in files:
+            if layouts is None or file.name in layouts:
+                yield reader.scan(Split(file.name, file.read_chunks()), None if layouts is None else layouts[file.name])
+
+    def read(file: _File, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
+        return table.read(Split(file.name, file.read_chunks()), names)
+
+    table = reader.plan(scan, path)
+    types = {field.name: pa.int64() if field.type == pa.int32() else field.type for field in table.schema}
+    types |= partitions
+    schema = pa.schema([(name, types[name]) for name in types if reader.columns is None or name in reader.columns])
+    return FileTable(schema, list(types), table.choices, files, read)
+
+
+def _open_parquet(
+    files: list[_File], columns: Collection[str] | None, partitions: Mapping[str, pa.DataType]
+) -> FileTable:
+    def read(file: _File, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
+        present = set(schemas[file.name].names)
+        return parquet_batches(file.path, [name for name in names if name in present], filesystem=file.filesystem)
+
+    schemas = {file.name: _read_parquet_schema(file) for file in files}
+    distinct: dict[pa.Schema, str] = {}  # thousands of files usually share a few schemas
+    for path, schema in schemas.items():
+        distinct.setdefault(schema, path)
+    names = list(dict.fromkeys([name for schema in distinct for name in schema.names] + list(partitions)))
+    wanted = set(names if columns is None else columns)
+    types = _merge_types(distinct, wanted - partitions.keys()) | dict(partitions)
+    schema = pa.schema([(name, types[name]) for name in names if name in wanted])
+    return FileTable(schema, names, ReaderChoices(), files, read)
+
+
+def _read_parquet_schema(file: _File) -> pa.Schema:
+    """Read a file's schema. Spark's INT96 timestamps are UTC instants, although PyArrow reports no zone for them."""
+    with _translate_errors(file.name), pq.ParquetFile(file.path, filesystem=file.filesystem) as parquet:
+        instants = {column.path for column in parquet.schema if column.physical_type == "INT96"}
+        utc = pa.timestamp("us", "UTC")
+        return pa.schema([(f.name, utc if f.name in instants else plain(f.type)) for f in parquet.schema_arrow])
+
+
+def _merge_types(schemas: Mapping[pa.Schema, str], wanted: set[str]) -> dict[str, pa.DataType]:
+    """Find a common type for each wanted column. `schemas` maps each schema to a file that has it."""
+    merged: dict[str, tuple[pa.DataType, str]] = {}
+    for schema, path in schemas.items():
+        check_columns(wanted.intersection(schema.names), schema.names)
+        for field in (field for field in schema if field.name in wanted):
+            known, first = merged.get(field.name, (field.type, path))
+            if (common := wider(known, field.type)) is None:
+                raise DataError(
+                    f"column {field.name!r} is {known} in {first}, but {field.type} in {path}, and no type holds "
+                    "both. Rewrite one of the files with the other type."
+                )
+            merged[field.name] = (common, first)
+    return {name: common for name, (common, _) in merged.items()}
 
 
 def existing(path: str | os.PathLike[str]) -> Path:
-    """The path of a file or folder. Errors: DataError where there is none."""
-    where = Path(path)
-    if not where.exists():
-        raise DataError(f"{path} does not exist. Check data.train, data.valid and data.test.")
-    return where
+    """Return a local path as a Path, raising DataError if it does not exist."""
+    if not os.path.exists(path):
+        raise DataError(f"{path} does not exist. Check the data path.")
+    return Path(path)
 
 
-def _listed(where: Path) -> list[Path]:
-    """The files below a folder in a fixed order, without those that Spark leaves out, too: `_SUCCESS`, `.part.crc`."""
-    if where.is_file():
-        return [where]
-    found = (p for p in sorted(where.rglob("*")) if p.is_file())
-    shown = [p for p in found if not any(map(_hidden, p.relative_to(where).parts))]
-    if not shown:
-        raise DataError(f"{where} is a folder without files. Check data.train, data.valid and data.test.")
-    return shown
-
-
-def _hidden(name: str) -> bool:
-    return name.startswith(".") or (name.startswith("_") and "=" not in name)
-
-
-def _schema(path: str, is_csv: bool, text: Sequence[str]) -> pa.Schema:
+def _list_files(path: str) -> list[_File]:
+    """List the files at a path in sorted order, without those that Spark ignores, such as `_SUCCESS`."""
+    name = redact(path).rstrip("/")
+    filesystem, root = arrow_filesystem(path)
     try:
-        return csv_schema(path, text) if is_csv else pq.read_schema(path)
-    except (OSError, pa.ArrowException) as e:
-        raise DataError(f"{path} cannot be read; is it damaged, or not complete? ({e})") from e
+        entry_type = filesystem.get_file_info(root).type
+        if entry_type == fs.FileType.NotFound:
+            raise DataError(f"{name} does not exist. Check the data path.")
+        if entry_type != fs.FileType.Directory:
+            return [_File(name, filesystem, root, {})]
+        entries = filesystem.get_file_info(fs.FileSelector(root, recursive=True))
+    except OSError as error:
+        raise DataError(f"Cannot list the files at {name}: {error}") from error
+    relative = sorted(
+        (entry.path[len(root) :].lstrip("/").split("/"), entry.path) for entry in entries if entry.is_file
+    )
+    files = [
+        _File("/".join([name, *parts]), filesystem, full_path, parse_partitions(parts[:-1]))
+        for parts, full_path in relative
+        if not any(map(_is_hidden, parts))
+    ]
+    if not files:
+        raise DataError(f"{name} is a folder without files. Check the data path.")
+    return files
 
 
-def _merged(files: Sequence[_File], columns: Sequence[str] | None, folders: dict[str, pa.DataType]) -> pa.Schema:
-    """The columns that are read, each of a type that holds the values of all files."""
-    found: dict[str, tuple[pa.DataType, str]] = {}
-    distinct: dict[pa.Schema, str] = {}  # most of thousands of files are alike
-    for file in files:
-        distinct.setdefault(file.schema.remove_metadata(), file.path)
-    names = list(dict.fromkeys([name for schema in distinct for name in schema.names] + list(folders)))
-    wanted = set(names if columns is None else columns)
+def _is_hidden(name: str) -> bool:
+    return name.startswith(".") or (name.startswith("_") and "=" not in name) or name.endswith("_$folder$")
+
+
+@contextmanager
+def _translate_errors(path: str) -> Iterator[None]:
     try:
-        check_columns(columns or (), names)
-    except DataError as e:
-        if not any(file.path.endswith(CSV) for file in files):
-            raise
+        yield
+    except (OSError, pa.ArrowException) as error:
         raise DataError(
-            f"{e} The first line of a CSV file holds the names; where it does not, read the file by "
-            "pandas.read_csv(path, names=[...]), and give the DataFrame."
-        ) from e
-    for schema, path in distinct.items():
-        check_columns(wanted.intersection(schema.names), schema.names)
-        for field in schema:
-            if field.name in folders or field.name not in wanted:
-                continue
-            known, first = found.get(field.name, (plain(field.type), path))
-            kind = wider(known, plain(field.type)) or (pa.string() if path.endswith(CSV) else None)
-            if kind is None:
-                raise DataError(
-                    f"column {field.name!r} is {known} in {first}, but {field.type} in {path}, and no type holds "
-                    "both. Write one of the files anew."
-                )
-            found[field.name] = (kind, first)
-    types = {name: kind for name, (kind, _) in found.items()} | folders
-    return pa.schema([(name, types[name]) for name in names if name in wanted])
+            f"{path} cannot be read. It may be damaged, incomplete or in another format. ({error})"
+        ) from error
 
 
 def parquet_batches(
-    path: str, names: Sequence[str], part: tuple[int, int] | None = None, rows: int = BATCH_ROWS
+    path: str,
+    names: Sequence[str],
+    part: tuple[int, int] | None = None,
+    rows: int = BATCH_ROWS,
+    *,
+    filesystem: fs.FileSystem | None = None,
 ) -> Iterator[pa.RecordBatch]:
-    """The named columns of a file, at most `rows` at a time, in the order of the file.
+    """Read the named columns of a Parquet file, at most `rows` rows at a time.
 
-    part: (first byte, the byte after the last one) of what is read: the row groups whose middle lies there.
+    `part` is a byte range (start, stop). If given, only the row groups whose midpoint is in the range are read.
     """
-    with pq.ParquetFile(path, buffer_size=READ_BYTES, pre_buffer=False, page_checksum_verification=True) as file:
+    with pq.ParquetFile(
+        path,
+        filesystem=filesystem,
+        buffer_size=READ_BYTES if filesystem is None or filesystem.type_name == "local" else REMOTE_READ_BYTES,
+        pre_buffer=False,
+        page_checksum_verification=True,
+        coerce_int96_timestamp_unit="us",  # nanoseconds overflow on dates such as 9999-12-31
+    ) as file:
         groups = {i: file.metadata.row_group(i) for i in range(file.metadata.num_row_groups)}
         if part is not None:
-            groups = {i: group for i, group in groups.items() if part[0] <= _middle(group) < part[1]}
+            groups = {i: group for i, group in groups.items() if part[0] <= _find_midpoint(group) < part[1]}
         row_bytes = max((g.total_byte_size / g.num_rows for g in groups.values() if g.num_rows), default=1)
-        most = int(max(1, min(rows, BATCH_BYTES / max(1, row_bytes))))
-        yield from file.iter_batches(most, row_groups=list(groups), columns=list(names))
+        batch_rows = int(max(1, min(rows, BATCH_BYTES / max(1, row_bytes))))
+        yield from file.iter_batches(batch_rows, row_groups=list(groups), columns=list(names))
 
 
-def _middle(group: Any) -> int:
-    """Where the middle of a row group lies in its file: in this way Spark says which part of a file has it."""
+def _find_midpoint(group: pq.RowGroupMetaData) -> int:
+    """Return the byte offset of a row group's midpoint, by which Spark assigns the group to a file split."""
     columns = [group.column(i) for i in range(group.num_columns)]
     starts = (columns[0].data_page_offset, columns[0].dictionary_page_offset)
     middle: int = min(at for at in starts if at is not None) + sum(c.total_compressed_size for c in columns) // 2
     return middle
 
 
-def _conformed(
-    batch: pa.RecordBatch, schema: pa.Schema, file: _File, folders: dict[str, pa.DataType]
+def conform_batch(
+    batch: pa.RecordBatch, schema: pa.Schema, partitions: Mapping[str, str | None], path: str
 ) -> pa.RecordBatch:
-    """The batch with all columns of the schema, in their order and types."""
-    columns = []
+    """Cast a batch from the file `path` to `schema`, adding partition values, and nulls for absent columns."""
+    columns, present = [], set(batch.schema.names)
     for field in schema:
-        if field.name in folders:
-            value = pa.scalar(file.folders.get(field.name), pa.string()).cast(field.type)
-            columns.append(pa.repeat(value, batch.num_rows))
-        elif field.name not in batch.schema.names:
-            columns.append(pa.nulls(batch.num_rows, field.type))
+        if field.name in partitions:
+            columns.append(pa.repeat(pa.scalar(partitions[field.name], pa.string()).cast(field.type), batch.num_rows))
+        elif field.name in present:
+            columns.append(_cast(normalize_layout(batch.column(field.name)), field, path))
         else:
-            columns.append(_cast(batch.column(field.name), field, file.path))
+            columns.append(pa.nulls(batch.num_rows, field.type))
     return pa.RecordBatch.from_arrays(columns, schema=schema)
 
 
@@ -173,5 +328,5 @@ def _cast(values: pa.Array, field: pa.Field, path: str) -> pa.Array:
     except pa.ArrowInvalid as e:
         raise DataError(
             f"column {field.name!r} is {values.type} in {path} and {field.type} in all files together, but not every "
-            f"value fits: {e}. Write one of the files anew."
+            f"value fits: {e}. Rewrite the files with one type."
         ) from e

@@ -1,4 +1,4 @@
-"""Columns that stand in the names of folders, `day=2026-01-31/shop=04`, as Hive and Spark write them."""
+"""Hive-style partition columns, which are stored in folder names such as `day=2026-01-31/shop=04`."""
 
 from __future__ import annotations
 
@@ -10,37 +10,39 @@ from urllib.parse import unquote
 
 import pyarrow as pa
 
-__all__ = ["partition_types", "partition_values"]
+__all__ = ["parse_partitions", "partition_types", "partition_values"]
 
 NULL = "__HIVE_DEFAULT_PARTITION__"
-WHOLE = re.compile(r"-?\d{1,38}")
+INTEGER = re.compile(r"-?\d{1,38}")
 NUMBER = re.compile(r"-?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?")
 DATE = re.compile(r"\d{4}-\d\d-\d\d")
 
 
 def partition_values(file: str, base: Path) -> dict[str, str | None]:
-    """What the folders between `base` and a file say, as it is written there."""
-    if base.is_file():
-        return {}
-    pairs = (part.split("=", 1) for part in Path(file).relative_to(base).parts[:-1] if "=" in part)
+    """Return the partition values, as strings, of the folders between `base` and `file`."""
+    return {} if base.is_file() else parse_partitions(Path(file).relative_to(base).parts[:-1])
+
+
+def parse_partitions(folders: Sequence[str]) -> dict[str, str | None]:
+    """Parse folder names of the form `key=value`, ignoring all others."""
+    pairs = (folder.split("=", 1) for folder in folders if "=" in folder)
     return {unquote(key): None if value == NULL else unquote(value) for key, value in pairs}
 
 
 def partition_types(values: Sequence[dict[str, str | None]], text: Sequence[str]) -> dict[str, pa.DataType]:
-    """The type of each column: the narrowest of int32, int64, decimal, double, date and text that suits every value.
+    """Infer the type of each partition column: the first of int32, int64, decimal, double, date and string that fits.
 
-    That is Spark's rule (spark.sql.sources.partitionColumnTypeInference.enabled), except that times of day are text.
-    Columns named in `text` are text.
+    This follows Spark, except that timestamps stay strings. Columns named in `text` are always strings.
     """
     names = dict.fromkeys(name for row in values for name in row)
     return {
-        name: pa.string() if name in text else _type([v for row in values if (v := row.get(name)) is not None])
+        name: pa.string() if name in text else _infer_type([v for row in values if (v := row.get(name)) is not None])
         for name in names
     }
 
 
-def _type(values: list[str]) -> pa.DataType:
-    if values and all(map(WHOLE.fullmatch, values)):
+def _infer_type(values: list[str]) -> pa.DataType:
+    if values and all(map(INTEGER.fullmatch, values)):
         bits = max(int(v).bit_length() for v in values)
         return pa.int32() if bits < 32 else pa.int64() if bits < 64 else pa.decimal128(38, 0)
     if values and all(map(NUMBER.fullmatch, values)):

@@ -20,7 +20,7 @@ from sparkdl.data.shards.shard import Handle
 from sparkdl.data.shards.writer import BATCH_BYTES, PartWriter
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.finalize import conclude
-from sparkdl.data.tabular.encoder import Preparation
+from sparkdl.data.tabular.encoder import Preparation, match_model
 from sparkdl.errors import DataError
 
 __all__ = ["LocalShards", "spool_local"]
@@ -73,13 +73,13 @@ def spool_local(
     place = os.path.join(folder, f"sparkdl-{uuid.uuid4().hex}")
     try:
         with ExitStack() as stack:
-            packing, blocks = _pack(batches, spec, placement, None if valid is None else False)
+            packing, blocks = _pack(batches, spec, placement, None if valid is None else False, preprocess)
             writers = [
                 stack.enter_context(PartWriter(part, place, max(BATCH_BYTES // parts, 1 << 20), packing))
                 for part in range(parts)
             ]
             if valid is not None:
-                blocks = chain(blocks, _pack(valid, spec, placement, True, packing)[1])
+                blocks = chain(blocks, _pack(valid, spec, placement, True, preprocess, packing)[1])
             for block in blocks:
                 writers[block.part].add(block)
             handles = tuple(writer.close() for writer in writers)
@@ -94,11 +94,13 @@ def _pack(
     spec: DataSpec,
     placement: Placement,
     valid: bool | None,
+    preprocess: Preparation | None,
     like: Packing | None = None,
 ) -> tuple[Packing, Iterator[PackedRows]]:
     stream = iter(batches)
     first = next(stream, None)
     if first is None:
         raise DataError("the data have no rows. Check the path, the filter and the dates.")
-    packing = resolve(spec, first.schema) if like is None else aligned(resolve(like.further, first.schema), like)
+    packing = match_model(resolve(spec if like is None else like.further, first.schema), preprocess)
+    packing = packing if like is None else aligned(packing, like)
     return packing, pack_batches(chain([first], stream), packing, placement, int(bool(valid)), valid)

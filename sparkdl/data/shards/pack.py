@@ -145,7 +145,7 @@ class _Packer:
         y = self._target(piece, found)
         w = None if spec.weight is None else _weights(spec.weight, piece, found)
         for name in filter(None, (*spec.key, spec.valid_column)):
-            found.add(name, "null", np.flatnonzero(nulls(piece.column(name))), "null")
+            found.add(name, "null", np.flatnonzero(nulls(column(piece, name))), "null")
         self.stats.add_findings(found)
         kept = ~found.bad if spec.unlabelled is None else ~found.bad & self._labelled(y, spec.unlabelled)
         self.usable = kept
@@ -153,7 +153,8 @@ class _Packer:
             return None
         if not kept.all():
             ok = pa.array(kept)
-            x, y, piece = x[kept], y.filter(ok), piece.filter(ok)
+            keys = pa.record_batch({name: column(piece, name) for name in (*spec.key, spec.valid_column) if name})
+            x, y, piece = x[kept], y.filter(ok), keys.filter(ok) if keys.num_columns else keys
             self._categories = {name: coded.rows(kept) for name, coded in self._categories.items()}
             w = None if w is None else w.filter(ok)
         return self._assemble(piece, np.ascontiguousarray(x), y, w)
@@ -177,7 +178,7 @@ class _Packer:
         if self._valid is not None:
             valid = np.full(len(x), self._valid)
         elif spec.valid_column is not None:
-            valid = np.asarray(piece.column(spec.valid_column).to_numpy(zero_copy_only=False))
+            valid = np.asarray(column(piece, spec.valid_column).to_numpy(zero_copy_only=False))
         else:
             valid = in_validation(h, spec.valid_fraction)
         self.stats.shapes.add((self.features.shape or (), self.label.shape or ()))

@@ -14,15 +14,13 @@ import tempfile
 import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial, reduce
-from inspect import signature
-from typing import Any
 
 import pyarrow as pa
 from pyspark import TaskContext
 from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame
-from pyspark.sql.pandas.types import to_arrow_schema
 from pyspark.sql.types import StructField, StructType
 
 from sparkdl.data.info import DataInfo
@@ -35,20 +33,20 @@ from sparkdl.data.shards.wire import from_wire, to_wire
 from sparkdl.data.shards.writer import PartWriter
 from sparkdl.data.spark.columns import TableReader, read_by_spark, repartition_by_id
 from sparkdl.data.spark.errors import SPARK_ERRORS, readable, spooling_error
+from sparkdl.data.spark.files import get_choices
 from sparkdl.data.spark.handles import HANDLES, KeptHandles, freeze_modules, handle_row, persisted
 from sparkdl.data.spark.parquet_scan import is_not_plain, read_by_tasks
 from sparkdl.data.spark.session import use_own_python
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.finalize import conclude
-from sparkdl.data.tabular.encoder import Preparation
+from sparkdl.data.tabular.encoder import Preparation, match_model
 from sparkdl.errors import DataError, TrainingError
+from sparkdl.versions import to_arrow_schema
 
 __all__ = ["SparkShards", "freeze_modules", "packing_of", "readable", "scratch_folder", "spool"]
 
 log = logging.getLogger(__name__)
 
-# Times are sent as UTC, whatever the session shows; Spark 4.0 makes no other schemas.
-IN_UTC: dict[str, Any] = {"timezone": "UTC"} if "timezone" in signature(to_arrow_schema).parameters else {}
 BLOCKS = "part int, valid boolean, rows binary, note string"
 
 
@@ -132,10 +130,12 @@ def spool(
     kept: KeptHandles | None = None
     use_own_python(df.sparkSession)
     try:
-        packing = packing_of(df, spec)
+        packing = match_model(packing_of(df, spec), preprocess)
         tables = [(df, packing, None if valid_df is None else False)]
         if valid_df is not None:
-            tables.append((valid_df, aligned(packing_of(valid_df, packing.further), packing), True))
+            tables.append(
+                (valid_df, aligned(match_model(packing_of(valid_df, packing.further), preprocess), packing), True)
+            )
         try:
             kept = persisted(_written(tables, placement, folder, scan=True))
             handles = kept.collect()
@@ -151,15 +151,11 @@ def spool(
         if isinstance(e, SPARK_ERRORS):
             raise spooling_error(e) from e
         raise
-    size = sum(piece.bytes for h in handles for piece in (h.train, h.valid))
-    log.info(
-        "spooled %s training and %s validation rows into %d shards (%.1f MB) in %.1f s",
-        f"{info.train_rows:,}",
-        f"{info.valid_rows:,}",
-        parts,
-        size / 1e6,
-        time.monotonic() - began,
-    )
+    if (choices := get_choices(df)) is not None:
+        info = replace(info, csv=choices.options, detected=choices.detected)
+    megabytes = sum(piece.bytes for h in handles for piece in (h.train, h.valid)) / 1e6
+    rows = f"{info.train_rows:,} training and {info.valid_rows:,} validation rows"
+    log.info("wrote %s to %d shards (%.1f MB) in %.1f s", rows, parts, megabytes, time.monotonic() - began)
 
     def over(ranks: Placement, labels: LabelMap | None, preprocess: Preparation) -> SparkShards:
         return spool(df, spec, ranks, valid_df=valid_df, labels=labels, preprocess=preprocess)
@@ -176,7 +172,7 @@ def packing_of(df: DataFrame, spec: DataSpec) -> Packing:
 
 def _arrow_field(field: StructField, zone: str) -> pa.Field:
     try:
-        found = to_arrow_schema(StructType([field]), **IN_UTC).field(0)
+        found = to_arrow_schema(StructType([field])).field(0)
     except PySparkException:
         raise DataError(
             f"column {field.name!r} has type {field.dataType.simpleString()}, which Spark does not hand to Python. "

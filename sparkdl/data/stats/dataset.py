@@ -17,10 +17,11 @@ from sparkdl.data.stats.moments import Moments
 from sparkdl.data.tabular.columns import record_type
 from sparkdl.data.tabular.records import Coded
 from sparkdl.data.tabular.stats import TableStats
+from sparkdl.limits import MAX_CLASSES
 
 __all__ = ["MAX_LABELS", "Stats", "TrainingRows", "complaint", "describe"]
 
-MAX_LABELS = 10_000  # distinct labels that are told apart
+MAX_LABELS = MAX_CLASSES
 KEEPABLE = {"null", "null element", "NaN", "infinite"}
 MAX_ENTRIES = 100  # of a target whose moments are learnt
 MAX_REASONS = 5  # faults that a message lists

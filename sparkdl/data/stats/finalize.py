@@ -18,7 +18,6 @@ from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import Handle
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.dataset import MAX_LABELS, Stats, complaint, describe
-from sparkdl.data.tabular.columns import check_sources
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder
 from sparkdl.data.tabular.warnings import doubts
 from sparkdl.errors import DataError
@@ -101,7 +100,6 @@ def _encoder(packing: Packing, stats: Stats, known: Any) -> TableEncoder:
     """What the training rows teach about the columns, on top of what is known."""
     columns = packing.features.table
     if isinstance(known, TableEncoder) and not known.grows:
-        check_sources(known.columns, columns, "the model was trained on")
         return known
     if isinstance(known, Preprocess):
         raise DataError(
@@ -112,7 +110,7 @@ def _encoder(packing: Packing, stats: Stats, known: Any) -> TableEncoder:
     encoder = TableEncoder.fit(columns, stats.table, known)
     for line in encoder.describe():
         log.info("%s", line)
-    for doubt in doubts(columns, stats.table, packing.spec.columns):
+    for doubt in doubts(columns, stats.table, (*packing.spec.columns, *packing.spec.text)):
         log.warning("%s", doubt)
     return encoder
 

@@ -10,9 +10,10 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 import pyarrow as pa
-import pyarrow.compute as pc
 
+from sparkdl import limits
 from sparkdl.data.io.arrow import is_list, is_number, is_text, is_whole
+from sparkdl.data.io.zones import normalize_zone
 from sparkdl.errors import ConfigError, DataError, InvalidValueError
 from sparkdl.fields import COUNT, NATURAL, check_fields
 
@@ -32,7 +33,12 @@ __all__ = [
     "kind_to_json",
 ]
 
-# Parts of a time that go round: how long a round takes, in what `data.table` measures.
+FIELD_LIMITS = {
+    "hash": limits.MAX_HASH_BUCKETS,
+    "length": limits.MAX_LIST_LENGTH,
+    "bins": limits.MAX_BINS,
+    "dim": limits.MAX_EMBEDDING_DIM,
+}
 TIME_PARTS = ("minute", "hour", "weekday", "monthday", "yearday", "month")
 
 
@@ -42,6 +48,8 @@ class Kind:
 
     def __post_init__(self) -> None:
         check_fields(self)
+        for name, limit in FIELD_LIMITS.items():
+            limits.check_limit(name, getattr(self, name, 0), limit)
 
 
 @dataclass(frozen=True)
@@ -60,12 +68,6 @@ class Number(Kind):
     scale: Literal["standard", "quantile", "none", "bins"] = "standard"
     bins: int = field(default=256, metadata=COUNT)
     decimal: Literal[".", ","] = "."
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        _one_of(self, "missing", ("median", "mean", "zero"))
-        _one_of(self, "scale", ("standard", "quantile", "none", "bins"))
-        _one_of(self, "decimal", (".", ","))
 
 
 @dataclass(frozen=True)
@@ -119,12 +121,7 @@ class Time(Kind):
         unknown = [part for part in self.parts if part not in TIME_PARTS]
         if unknown or not self.parts:
             raise InvalidValueError(f"Time(parts={self.parts!r}): parts are some of {', '.join(TIME_PARTS)}.")
-        try:
-            pc.local_timestamp(pa.scalar(0, pa.timestamp("us", self.zone or "UTC")))
-        except pa.ArrowInvalid as e:
-            raise InvalidValueError(
-                f"Time(zone={self.zone!r}): no time zone has this name. One is Europe/Paris."
-            ) from e
+        object.__setattr__(self, "zone", self.zone and normalize_zone(self.zone))
 
 
 # What a configuration may name.
@@ -198,9 +195,3 @@ def infer(name: str, kind: pa.DataType) -> Kind:
         f"column {name!r} has type {kind}, of which no feature is made. Leave it out of data.features, or turn it into "
         "numbers, strings, dates or lists first."
     )
-
-
-def _one_of(kind: Kind, name: str, known: tuple[str, ...]) -> None:
-    value = getattr(kind, name)
-    if value not in known:
-        raise InvalidValueError(f"{type(kind).__name__}({name}={value!r}): {name} is one of {', '.join(known)}.")

@@ -1,10 +1,10 @@
-"""How each column of a table is taken: its kind, how its values come, and how they are stored in a row's record."""
+"""Resolution of tabular feature columns: their kind, their value type and their field in a packed record."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
-from typing import Any, Literal
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Literal
 
 import numpy as np
 import pyarrow as pa
@@ -21,88 +21,112 @@ ColumnSource = Literal["text", "whole", "number", "time", "date", "nothing"]
 
 @dataclass(frozen=True)
 class TableColumn:
-    """A column: what it is to the network, and how its values come. "nothing" has nulls alone, of no type.
+    """A tabular feature column. Its storage depends only on `kind`, so different physical types give equal records.
 
-    How a value is stored follows from the kind alone, so that tables whose types differ give the same records.
+    Attributes:
+        name: Column name.
+        kind: How the column is encoded for the network.
+        source: Logical type of its values. "whole" means integers; "nothing" means that all values must be missing.
+        arrow_type: Physical type in the current data. It is not stored with a model.
     """
 
     name: str
     kind: Kind
     source: ColumnSource
+    arrow_type: pa.DataType = field(default=pa.null(), compare=False, repr=False, kw_only=True)
 
     @property
     def dtype(self) -> str:
-        """Of a value as stored: codes of categories, microseconds of times, numbers."""
-        kind: Any = self.kind
-        one = "u8" if isinstance(kind, Category) else "i8" if isinstance(kind, Time) else "f8"
-        return f"({kind.length},){one}" if isinstance(kind, Categories | Steps) else one
+        """NumPy dtype of the column's record field: uint64 codes, int64 microseconds or float64 numbers."""
+        kind = self.kind
+        element = "u8" if isinstance(kind, Category) else "i8" if isinstance(kind, Time) else "f8"
+        return f"({kind.length},){element}" if isinstance(kind, Categories | Steps) else element
 
 
 def column_of(name: str, kind: pa.DataType, declared: Kind | None, numbers: Number | None) -> TableColumn:
-    """How a column of this type is taken: as declared, else as its type suggests. Errors: DataError."""
+    """Resolve a column from its declared kind, or else from its Arrow type. Raises DataError if they conflict."""
     kind = plain(kind)
     chosen = declared or infer(name, kind)
     if declared is None and numbers is not None and isinstance(chosen, Number):
         chosen = numbers
     if isinstance(chosen, Time) and pa.types.is_timestamp(kind) and kind.tz is not None:
         chosen = replace(chosen, zone=chosen.zone or kind.tz)
-    listed = isinstance(chosen, Categories | Steps)
+    needs_list = isinstance(chosen, Categories | Steps)
     if isinstance(chosen, Categories | Steps) and not chosen.length:
-        raise DataError(f"column {name!r}: say in data.columns how long its lists may be, as in length = 50.")
-    if pa.types.is_null(kind):
+        raise DataError(f"column {name!r} needs a maximum list length. Set it in data.columns, as in length=50.")
+    # pandas gives a column without any value the type float64, whatever it usually holds.
+    if pa.types.is_null(kind) or (pa.types.is_floating(kind) and (needs_list or isinstance(chosen, Time))):
         return TableColumn(name, chosen, "nothing")
-    if listed != is_list(kind):
-        what = "a column of lists" if listed else "one value a row"
-        raise DataError(f"column {name!r} has type {kind}, but {_named(chosen)} needs {what}.")
-    return TableColumn(name, chosen, _source(name, plain(kind.value_type) if listed else kind, chosen))
+    if needs_list != is_list(kind):
+        expected = "a column of lists" if needs_list else "one value per row"
+        raise DataError(
+            f'column {name!r} has type {kind}, but kind "{type(chosen).__name__.lower()}" needs {expected}.'
+        )
+    return TableColumn(
+        name, chosen, _find_source(name, kind.value_type if needs_list else kind, chosen), arrow_type=kind
+    )
 
 
-def check_sources(old: Sequence[TableColumn], new: Sequence[TableColumn], then: str) -> None:
-    """Refuse categories of another type than in the old columns, for they would all be unseen ones, and dates in the
-    place of times whose hour counts.
+def check_sources(
+    old: Sequence[TableColumn], new: Sequence[TableColumn], then: str, *, digit_strings: Collection[str] = ()
+) -> tuple[TableColumn, ...]:
+    """Return the `new` columns, adjusted so that their categories are read as the same type as in the `old` columns.
 
-    then: what held these, as in "the training data hold". Errors: DataError.
+    Args:
+        old: Columns of the training data.
+        new: The same columns in other data.
+        then: Phrase for messages, such as "the model was trained on".
+        digit_strings: String columns that may be given as integers, because 7 can only mean "7" and not "07".
+
+    Raises:
+        DataError: If integers replace other strings, or dates replace timestamps whose time of day is a feature.
     """
-    held = {"text": "strings", "whole": "whole numbers"}
+    matched = []
     for a, b in zip(old, new, strict=True):
-        if isinstance(a.kind, Category) and {a.source, b.source} == held.keys():
-            raise DataError(
-                f"column {b.name!r} holds {held[b.source]}, but {then} {held[a.source]}, and these are other "
-                "categories. Convert the column to the type that it had."
-            )
+        source = b.source
+        if isinstance(a.kind, Category) and {a.source, b.source} == {"text", "whole"}:
+            if a.source == "whole" or a.name in digit_strings:
+                source = a.source
+            elif pa.types.is_floating(b.arrow_type):
+                source = "nothing"
+            else:
+                raise DataError(
+                    f"column {b.name!r} holds whole numbers, but {then} strings, so its categories would not match. "
+                    "Read the column as strings, the type that it had in training."
+                )
         lost = [part for part in ("hour", "minute") if isinstance(a.kind, Time) and part in a.kind.parts]
         if lost and (a.source, b.source) == ("time", "date"):
             raise DataError(
-                f"column {b.name!r} holds dates, but {then} times, by their {' and '.join(lost)}, too, which a date "
-                "has not. Give the column as timestamps."
+                f"column {b.name!r} holds dates, but {then} timestamps, whose {' and '.join(lost)} the model uses. "
+                "Pass the column as timestamps."
             )
+        matched.append(b if source == b.source else replace(b, source=source))
+    return tuple(matched)
 
 
 def record_type(columns: Iterable[TableColumn]) -> np.dtype[np.void]:
-    """The type of a row's record; its fields are f0, f1, ..., in the order of the columns."""
+    """Return the structured dtype of a packed row, with fields f0, f1, ... in column order."""
     return np.dtype([(f"f{i}", column.dtype) for i, column in enumerate(columns)])
 
 
-def _source(name: str, element: pa.DataType, kind: Kind) -> ColumnSource:
+def _find_source(name: str, element: pa.DataType, kind: Kind) -> ColumnSource:
+    if pa.types.is_null(element):
+        return "nothing"
     if isinstance(kind, Time):
-        if pa.types.is_timestamp(element) or pa.types.is_date(element):
+        if pa.types.is_timestamp(element) or pa.types.is_date(element) or is_text(element):
             return "date" if pa.types.is_date(element) else "time"
         raise DataError(
-            f"column {name!r} has type {element}, not a time. Convert it first, as with to_timestamp in Spark or "
-            "pandas.to_datetime."
+            f"column {name!r} has type {element}, not a time. Convert it to dates, timestamps or ISO 8601 strings, for "
+            "example with Spark's to_timestamp or pandas.to_datetime."
         )
     if is_text(element):
         return "text"
     if is_list(element):
-        raise DataError(f"column {name!r} holds lists of lists, of which no feature is made. Flatten them first.")
+        raise DataError(f"column {name!r} holds lists of lists, which tabular models do not support. Flatten them.")
     if not is_number(element):
-        what = "categories are strings, whole numbers or booleans" if isinstance(kind, Category) else "it is no number"
-        raise DataError(f"column {name!r} has type {element}, but {what}. Convert it first.")
+        expected = "strings, integers or booleans" if isinstance(kind, Category) else "numbers"
+        raise DataError(f"column {name!r} has type {element}, but must hold {expected}. Convert it first.")
     if not isinstance(kind, Category):
         return "number"
-    # What int64 may not hold, and Spark reads as a decimal, counts by its digits.
+    # Types that can exceed int64 are compared by their decimal digits.
     return "whole" if is_whole(element) or pa.types.is_floating(element) else "text"
-
-
-def _named(kind: Kind) -> str:
-    return f'kind = "{type(kind).__name__.lower()}"'

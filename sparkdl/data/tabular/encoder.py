@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, cast
 
@@ -11,6 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.data.preprocess import Preprocess
+from sparkdl.data.schema import Packing
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import Category, Kind, Number, alike
 from sparkdl.data.tabular.column_types import Sequence as Steps
@@ -28,10 +29,11 @@ from sparkdl.data.tabular.stats import TableStats
 from sparkdl.data.tabular.vocabulary import Vocabulary
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs
+from sparkdl.limits import MAX_VOCABULARY_BYTES
 
-__all__ = ["Preparation", "TableEncoder"]
+__all__ = ["Preparation", "TableEncoder", "match_model"]
 
-VOCABULARY_BYTES = 256 << 20  # of a model's values in all; as JSON they may take four times as much
+VOCABULARY_BYTES = MAX_VOCABULARY_BYTES
 
 
 @dataclass(frozen=True, eq=False)
@@ -145,7 +147,24 @@ def _check_size(features: Sequence[Feature]) -> None:
         )
 
 
-Preparation = Preprocess | TableEncoder  # from rows as stored to samples of a network
+Preparation = Preprocess | TableEncoder  # converts stored rows to network inputs
+
+
+def match_model(packing: Packing, preprocess: Preparation | None) -> Packing:
+    """Adjust a packing to read tabular columns as the types seen in training, or raise DataError."""
+    if not isinstance(preprocess, TableEncoder) or not packing.features.table:
+        return packing
+    digit_strings = [
+        new.name
+        for old, new in zip(preprocess.features, packing.features.table, strict=True)
+        if (old.column.source, new.source) == ("text", "whole")
+        and isinstance(old, CategoryFeature)
+        and old.vocabulary is not None
+        and old.vocabulary.accepts_integers
+    ]
+    trained = "the model was trained on"
+    table = check_sources(preprocess.columns, packing.features.table, trained, digit_strings=digit_strings)
+    return replace(packing, features=replace(packing.features, table=table))
 
 
 def _vocabulary(column: TableColumn, stats: TableStats, before: Feature | None) -> Vocabulary | None:

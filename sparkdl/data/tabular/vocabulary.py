@@ -17,6 +17,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
+from sparkdl.data.io.normalize import NUMBER, normalize_text
 from sparkdl.data.shards.hashing import GOLDEN, hash_rows, mix64
 from sparkdl.errors import InvalidTypeError
 
@@ -25,6 +26,7 @@ __all__ = ["FIRST", "MAX_VALUES", "MISSING", "UNSEEN", "Counts", "Vocabulary", "
 MISSING, UNSEEN, FIRST = 0, 1, 2  # indices: of no value, of one that is not in the vocabulary, of the first that is
 MAX_VALUES = 1 << 20  # distinct values that are counted exactly
 WORD = 8  # bytes of text that are hashed in one go: as many for all, whatever texts stand beside them
+FEW_TEXTS = 64  # below this many, Python integers hash long texts faster than NumPy calls
 SCHEMA = ["value", "count"]
 
 
@@ -46,6 +48,10 @@ def _text_codes(texts: pa.Array) -> Array:
     codes = mix64(lengths.astype(np.uint64) * GOLDEN)
     at, rest = ends[:-1].copy(), np.arange(len(texts))
     while len(rest := rest[lengths[rest] > 0]):
+        if len(rest) < FEW_TEXTS and lengths[rest].max() > len(rest) * WORD:
+            for i in rest:
+                codes[i] = _continue_hash(int(codes[i]), raw[at[i] : at[i] + lengths[i]])
+            break
         take = np.minimum(lengths[rest], WORD)
         width = int(take.max())
         place = at[rest, None] + np.arange(width)
@@ -55,6 +61,18 @@ def _text_codes(texts: pa.Array) -> Array:
         at[rest] += take
         lengths[rest] -= take
     return codes
+
+
+def _continue_hash(code: int, data: Array) -> int:
+    """Mix the remaining bytes of one string into its hash, with `mix64` written out for Python integers."""
+    words = np.append(data, np.zeros(-len(data) % WORD, np.uint8)).reshape(-1, WORD)
+    golden, mask = int(GOLDEN), 2**64 - 1
+    for word in hash_rows(words).tolist():
+        code = (code * golden + word) & mask
+        code = (code ^ code >> 30) * 0xBF58476D1CE4E5B9 & mask
+        code = (code ^ code >> 27) * 0x94D049BB133111EB & mask
+        code ^= code >> 31
+    return code
 
 
 class Counts:
@@ -179,7 +197,14 @@ class Vocabulary:
         return cls(pa.array(data["values"], pa.string() if data["type"] == "string" else pa.int64()))
 
     @cached_property
+    def accepts_integers(self) -> bool:
+        """Whether the string values include numbers, all spelled as integers print, such as "7" but not "07"."""
+        numbers = self.values.filter(pc.match_substring_regex(self.values, NUMBER))
+        return bool(pc.all(pc.match_substring_regex(numbers, r"^(0|-?[1-9]\d*)$")).as_py())
+
+    @cached_property
     def _sorted(self) -> tuple[Array, Array]:
-        codes = codes_of(self.values)
-        order = np.argsort(codes)
+        # Older models stored their categories without Unicode normalization.
+        codes = codes_of(normalize_text(self.values) if pa.types.is_string(self.values.type) else self.values)
+        order = np.argsort(codes, kind="stable")
         return order, codes[order]

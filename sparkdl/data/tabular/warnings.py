@@ -1,4 +1,4 @@
-"""What in a table's columns looks like a mistake: a sentence for each, with what to do."""
+"""Warnings about feature columns that probably have the wrong type or carry no information."""
 
 from __future__ import annotations
 
@@ -7,58 +7,70 @@ from collections.abc import Collection, Iterator, Sequence
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl.data.tabular.column_types import Categories
+from sparkdl._typing import Array
+from sparkdl.data.io.normalize import NUMBER, WITH_COMMA
+from sparkdl.data.tabular.column_types import Categories, Number
 from sparkdl.data.tabular.columns import TableColumn
-from sparkdl.data.tabular.records import NUMBER, WITH_COMMA
 from sparkdl.data.tabular.stats import TableStats
 
 __all__ = ["doubts"]
 
-DATE = r"^\d{4}-\d{2}-\d{2}([T ]|$)"
-MOST = 0.9  # share of the rows from which on a column passes for something else
-MARKS = 3  # values at most that stand for a gap among numbers
-FEW = 100  # rows in which all values may differ by chance
+DATE = r"^(\d{4}[-/.]\d\d?[-/.]\d\d?|\d\d?[-/.]\d\d?[-/.]\d{4})([T ]|$)"
+FORMATTED_NUMBER = r"^[-+(]?\p{Sc}? ?-?\d[\d., ]*(\p{Sc}|%| \pL{1,3})?\)?$"
+SERIAL_DATES = (25_569, 60_000)  # 1970 to 2064, as spreadsheets count days
+MIN_SHARE = 0.9  # of the rows that must match for a warning
+MAX_MARKERS = 3  # with more distinct non-numbers, a column probably holds codes
+MIN_ID_ROWS = 100  # in fewer rows, all values may differ by chance
 
 
 def doubts(columns: Sequence[TableColumn], stats: TableStats, declared: Collection[str]) -> Iterator[str]:
-    """Sentences about columns that were learnt from; what the user has declared is meant so, unless it is empty."""
+    """Yield a warning for each suspicious column. Columns whose kind was `declared` are only checked for emptiness."""
+    numeric = (column.name for column in columns if isinstance(column.kind, Number))
+    samples = dict(zip(numeric, stats.sample.x.T, strict=True))
     for column in columns:
-        there = stats.rows - stats.missing.get(column.name, 0)
-        if not there:
-            yield f"column {column.name!r} has no value in any training row. Leave it out of data.features."
-        elif column.name not in declared and column.name in stats.counts:
-            yield from _of_category(column, stats.values(column.name), there)
+        name, present = column.name, stats.rows - stats.missing.get(column.name, 0)
+        if not present:
+            yield f"column {name!r} has no value in any training row. Remove it from data.features."
+        elif name in declared:
+            continue
+        elif name in stats.counts:
+            if warning := _check_category(column, stats.values(name), present):
+                yield warning
+        elif name in samples and "date" in name.lower() and not _is_outside(samples[name], *SERIAL_DATES):
+            yield f"column {name!r} is treated as a number, but looks like spreadsheet dates. Export it as dates."
 
 
-def _of_category(column: TableColumn, counts: pa.Table, there: int) -> Iterator[str]:
-    name, values = column.name, counts["value"]
-    if column.source == "text" and (share := _share(counts, NUMBER)) >= MOST:
-        odd = values.filter(pc.invert(pc.match_substring_regex(values, NUMBER))).to_pylist()
-        if len(odd) > MARKS:  # codes, of which most have no letter
-            return
-        gap = f", and add {', '.join(map(repr, odd))} to data.missing" if odd else ""
-        yield (
-            f"column {name!r} is text and was taken as a category, but {share:.0%} of its values are numbers. If it is "
-            f'one, say so: [data.columns] {name} = {{ kind = "number" }}{gap}.'
-        )
-    elif column.source == "text" and _share(counts, WITH_COMMA) >= MOST:
-        yield (
-            f"column {name!r} is text and was taken as a category, but holds numbers with a decimal comma. Say so: "
-            f'[data.columns] {name} = {{ kind = "number", decimal = "," }}.'
-        )
-    elif column.source == "text" and _share(counts, DATE) >= MOST:
-        yield (
-            f"column {name!r} is text and was taken as a category, but holds dates. Convert it, as with to_timestamp, "
-            "and it is taken as a time."
-        )
-    elif not isinstance(column.kind, Categories) and len(values) >= MOST * there >= MOST * FEW:
-        yield (
-            f"column {name!r} has {len(values):,} different values in {there:,} rows. Is it an identifier? Of a value "
-            "that occurs once nothing can be learnt: leave the column out of data.features."
-        )
+def _is_outside(x: Array, low: float, high: float) -> bool:
+    return bool(((x < low) | (x > high)).any())
 
 
-def _share(counts: pa.Table, pattern: str) -> float:
-    """Of the rows whose value matches."""
+def _check_category(column: TableColumn, counts: pa.Table, present: int) -> str | None:
+    name, values, is_text = column.name, counts["value"], column.source == "text"
+    start = f"column {name!r} is text and is treated as a category, but"
+    if is_text and (share := _match_share(counts, NUMBER)) >= MIN_SHARE:
+        words = values.filter(pc.invert(pc.match_substring_regex(values, NUMBER))).to_pylist()
+        examples = ", ".join(repr(word[:40]) for word in words[:MAX_MARKERS])
+        fix = f", and correct {examples} or add it to data.missing" if words else ""
+        if len(words) > MAX_MARKERS and not _match_share(counts, r"^-?\d+\.\d+$"):
+            return None
+        return f'{start} {share:.0%} of its values are numbers. Set its kind to "number" in data.columns{fix}.'
+    if is_text and _match_share(counts, WITH_COMMA) >= MIN_SHARE:
+        return (
+            f'{start} holds numbers with a decimal comma. In data.columns, set its kind to "number" and decimal to ",".'
+        )
+    if is_text and _match_share(counts, DATE) >= MIN_SHARE:
+        return f'{start} holds dates. Write them all in ISO 8601 format and set its kind to "time" in data.columns.'
+    if is_text and _match_share(counts, FORMATTED_NUMBER) >= MIN_SHARE:
+        return f"{start} holds numbers with units or separators, such as {values[0].as_py()!r}. Remove those."
+    if not isinstance(column.kind, Categories) and len(values) >= MIN_SHARE * present >= MIN_SHARE * MIN_ID_ROWS:
+        return (
+            f"column {name!r} has {len(values):,} different values in {present:,} rows. If it is an identifier, remove "
+            "it from data.features: a model cannot learn from values that occur once."
+        )
+    return None
+
+
+def _match_share(counts: pa.Table, pattern: str) -> float:
+    """Return the fraction of rows whose value matches a regular expression."""
     matched = counts.filter(pc.match_substring_regex(counts["value"], pattern))
     return (pc.sum(matched["count"]).as_py() or 0) / max(pc.sum(counts["count"]).as_py() or 0, 1)

@@ -1,0 +1,126 @@
+"""Conversion of a text file's bytes to blocks of complete UTF-8 lines."""
+
+from __future__ import annotations
+
+import codecs
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+
+from sparkdl.data.io.options import OPTION_HELP
+from sparkdl.errors import DataError
+from sparkdl.limits import MAX_RECORD_BYTES
+
+BLOCK_BYTES = 8 << 20
+BYTE_ORDER_MARKS = {  # UTF-32 first, because its mark starts with the UTF-16 mark
+    codecs.BOM_UTF32_LE: "utf-32",
+    codecs.BOM_UTF32_BE: "utf-32",
+    codecs.BOM_UTF16_LE: "utf-16",
+    codecs.BOM_UTF16_BE: "utf-16",
+}
+# Western text has isolated accented letters. Longer runs suggest another script, and UTF-8 pairs mixed encodings.
+NOT_WINDOWS_1252 = re.compile(rb"[\x80-\xff]{4}|[\xc2-\xc5][\x80-\xbf]|\xe2[\x80-\xbf]{2}|[\x81\x8d\x8f\x90\x9d]")
+
+
+@dataclass(frozen=True)
+class Layout:
+    """The syntax of one text file, which a task needs in order to parse any part of it.
+
+    Attributes:
+        encoding: Encoding from the options or the byte-order mark. None means UTF-8 wherever that is valid.
+        fallback_encoding: Encoding of text that is not valid UTF-8. None means Windows-1252, if plausible.
+        sep: Field separator.
+        escape: Character that escapes a quote inside a quoted field. Empty if quotes are doubled.
+        names: Column names, in file order.
+        skip_lines: Number of lines above the first data row, including the header.
+        keep_empty_rows: Whether a row of bare separators is data.
+        is_document: Whether the file is a single JSON value instead of JSON Lines.
+        splittable: Whether a task may start reading at any line.
+    """
+
+    encoding: str | None = None
+    fallback_encoding: str | None = None
+    sep: str = ","
+    escape: str = ""
+    names: tuple[str, ...] = ()
+    skip_lines: int = 0
+    keep_empty_rows: bool = False
+    is_document: bool = False
+    splittable: bool = True
+
+
+@dataclass
+class ReadState:
+    """The position of a parser in a file, and its observations so far.
+
+    Attributes:
+        path: File name for messages.
+        line: Line number at which the current block starts.
+        multiline: Whether any record contained a line break.
+        dropped: Number of malformed rows that were skipped.
+        warnings: Messages for the driver to log.
+    """
+
+    path: str
+    line: int = 1
+    multiline: bool = False
+    dropped: int = 0
+    warnings: set[str] = field(default_factory=set)
+
+    def locate(self, block: bytes = b"", offset: int = 0) -> str:
+        """Return "PATH, line N" for a byte offset in the current block."""
+        return f"{self.path}, line {self.line + count_lines(block[:offset])}"
+
+
+def count_lines(text: bytes) -> int:
+    """Count Unix, Windows and classic Mac line endings."""
+    return text.count(b"\n") + (text.count(b"\r") - text.count(b"\r\n") if b"\r" in text else 0)
+
+
+def detect_wide_encoding(head: bytes) -> str | None:
+    """Recognize UTF-16 or UTF-32 from the first bytes of a file."""
+    unmarked = {rb"([^\0]\0){3}": "utf-16-le", rb"(\0[^\0]){3}": "utf-16-be"}
+    marked = next((name for mark, name in BYTE_ORDER_MARKS.items() if head.startswith(mark)), None)
+    return marked or next((name for regex, name in unmarked.items() if re.match(regex, head)), None)
+
+
+def check_record_size(size: int, state: ReadState) -> None:
+    """Raise DataError if an unfinished record already exceeds the size limit."""
+    if size > MAX_RECORD_BYTES:
+        raise DataError(
+            f"{state.locate()}: a CSV row or JSON value must be at most {MAX_RECORD_BYTES >> 20} MiB. Check for an "
+            "unclosed quote, and write large JSON arrays with one object per line."
+        )
+
+
+def decode_blocks(chunks: Iterable[bytes], layout: Layout, state: ReadState) -> Iterator[bytes]:
+    """Regroup arbitrary chunks of a file into UTF-8 blocks that end with a line break."""
+    decoder = None if layout.encoding is None else codecs.getincrementaldecoder(layout.encoding)()
+    rest = b""
+    try:
+        for chunk in chunks:
+            rest += chunk if decoder is None else decoder.decode(chunk).encode()
+            if end := (rest.rfind(b"\n") + 1 or rest.rfind(b"\r", 0, -1) + 1):
+                block, rest = rest[:end], rest[end:]
+                yield _to_utf8(block, layout, state)
+            check_record_size(len(rest), state)
+        if rest:
+            yield _to_utf8(rest + b"\n", layout, state)
+    except UnicodeError as error:
+        where = state.locate(error.object, error.start) if isinstance(error, UnicodeDecodeError) else state.path
+        raise DataError(
+            f"{where}: the text is not valid {layout.encoding or 'UTF-8'}. Save the file as UTF-8, or set the option "
+            f'encoding, for example to "cp1252", "cp1251" or "shift_jis". {OPTION_HELP}'
+        ) from None
+
+
+def _to_utf8(block: bytes, layout: Layout, state: ReadState) -> bytes:
+    try:
+        block.decode()
+    except UnicodeDecodeError:
+        if layout.fallback_encoding is None:
+            if NOT_WINDOWS_1252.search(block):
+                raise
+            state.warnings.add("is not UTF-8 and was read as Windows-1252. If that is wrong, set the option encoding.")
+        return block.decode(layout.fallback_encoding or "cp1252").encode()
+    return block.removeprefix(codecs.BOM_UTF8)

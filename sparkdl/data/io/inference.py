@@ -1,0 +1,275 @@
+"""Column type inference for text files.
+
+Each block of a column yields a profile: the value formats that fit all of its values. Profiles merge by intersection,
+so the inferred type does not depend on how the files were split into blocks or tasks.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Literal, NamedTuple
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from sparkdl.data.info import DataInfo
+from sparkdl.data.io import values as formats
+from sparkdl.data.io.arrow import wider
+from sparkdl.data.io.normalize import NUMBER, normalize_text, trim_and_mask
+from sparkdl.data.io.options import OPTION_HELP, ReaderOptions
+from sparkdl.data.io.values import BOOLEAN, DECIMAL_COMMA, DECIMAL_POINT, ISO, PLAIN, TEXT, parse_values
+from sparkdl.data.spec import DataSpec
+from sparkdl.data.tabular.column_types import Category, Number, Time
+from sparkdl.data.tabular.encoder import TableEncoder
+from sparkdl.errors import DataError
+
+log = logging.getLogger(__name__)
+
+# Missing values among numbers, booleans and times. A text column keeps these words.
+MISSING_MARKERS = (
+    *("", "?", "NA", "N/A", "n/a", "NaN", "nan", "-NaN", "-nan", "NULL", "null", "<NA>", "NaT", "\\N", "#NA"),
+    *("#N/A", "#N/A N/A", "#DIV/0!", "#VALUE!", "#REF!", "#NUM!", "1.#IND", "-1.#IND", "1.#QNAN", "-1.#QNAN"),
+)
+PLACEHOLDERS = ("None", "-", "--", ".")  # also missing, except in the label column, where they may be classes
+
+# How a column is used, which limits its formats. "code" is a category or key that may be an integer. "verbatim" is
+# parsed later by the feature encoder. "clock" is a time for a model without a time zone. "unused" is only copied.
+Role = Literal["any", "number", "time", "clock", "code", "text", "verbatim", "unused"]
+
+
+class ColumnType(NamedTuple):
+    """The Arrow type of a column and the format in which its values are written."""
+
+    arrow_type: pa.DataType
+    value_format: str = TEXT
+
+
+@dataclass
+class ColumnProfile:
+    """Evidence about the type of a column.
+
+    Attributes:
+        candidates: Arrow type for each format that fits all values. None until a value has been seen.
+        has_text: Whether any non-empty string was seen, including missing-value markers.
+        all_quoted: Whether all values were JSON strings.
+        ambiguous: For each pair of candidate formats, a value that they read differently.
+    """
+
+    candidates: dict[str, pa.DataType] | None = None
+    has_text: bool = False
+    all_quoted: bool = True
+    ambiguous: dict[tuple[str, str], str] = field(default_factory=dict)
+
+    def merge(self, other: ColumnProfile) -> None:
+        """Add the evidence from another part of the column, in place."""
+        if self.candidates is None:
+            self.candidates = other.candidates
+        elif (others := other.candidates) is not None:
+            merged = {name: _merge_types(t, others[name]) for name, t in self.candidates.items() if name in others}
+            self.candidates = {name: t for name, t in merged.items() if t is not None}
+        self.has_text |= other.has_text
+        self.all_quoted &= other.all_quoted
+        self.ambiguous = other.ambiguous | self.ambiguous
+
+
+def _merge_types(a: pa.DataType, b: pa.DataType) -> pa.DataType | None:
+    return pa.timestamp("us") if {a, b} == {pa.date32(), pa.timestamp("us")} else wider(a, b)
+
+
+def assign_roles(spec: DataSpec, info: DataInfo | None) -> dict[str, Role]:
+    """Derive the role of each column from a data spec and, if there is one, from the trained model's data."""
+    roles: dict[str, Role] = dict.fromkeys(spec.read_columns, "any")
+    roles |= {name: "unused" for name in spec.key if name not in spec.features}
+    encoder = info.preprocess if info is not None and isinstance(info.preprocess, TableEncoder) else None
+    if info is not None and encoder is None:
+        roles |= dict.fromkeys(info.spec.features, "number")
+    for name, kind in (spec.columns if encoder is None else encoder.kinds).items():
+        if isinstance(kind, Number):
+            roles[name] = "verbatim" if kind.decimal == "," else "number"
+        elif isinstance(kind, Time):
+            roles[name] = "time" if kind.zone or encoder is None else "clock"
+        elif isinstance(kind, Category):
+            roles[name] = "code"
+    if encoder is not None:
+        roles |= {c.name: "text" for c in encoder.columns if c.source == "text" and isinstance(c.kind, Category)}
+    if spec.label is not None and info is not None and info.labels is not None and info.labels.type is str:
+        roles[spec.label] = "text"
+    return roles | dict.fromkeys(spec.text, "text")
+
+
+@dataclass(frozen=True)
+class TypeInference:
+    """Profiles, types and converts the columns of text files.
+
+    Args:
+        options: Reader options.
+        roles: Role of each known column.
+        default_role: Role of all other columns.
+        label: Name of the label column, whose text is normalized.
+        missing: Missing-value markers in addition to the built-in ones.
+    """
+
+    options: ReaderOptions
+    roles: Mapping[str, Role]
+    default_role: Role = "any"
+    label: str | None = None
+    missing: tuple[str, ...] = ()
+
+    def profile(self, name: str, column: pa.Array, quoted: bool) -> ColumnProfile:
+        """Find the formats that fit one block of a column. `quoted` says that its strings are JSON strings."""
+        role = self.roles.get(name, self.default_role)
+        if pa.types.is_nested(column.type):
+            return ColumnProfile({PLAIN: column.type}, all_quoted=False)
+        if column.null_count == len(column):
+            return ColumnProfile()
+        if not pa.types.is_string(column.type):
+            fitting = (BOOLEAN,) if pa.types.is_boolean(column.type) else (PLAIN,)
+            return ColumnProfile({} if role == "text" else dict.fromkeys(fitting, column.type), all_quoted=False)
+        texts = self._mask_missing(name, column).drop_null()
+        if not len(texts):
+            return ColumnProfile(None, True, quoted)
+        if (
+            role == "unused"
+            and name not in self.roles
+            and pc.any(pc.match_substring_regex(texts, r"^(0\d+$|\+)")).as_py()
+        ):
+            return ColumnProfile({}, True, quoted)  # postal codes and phone numbers must reach the output intact
+        parsed = _parse_candidates(texts, self._list_formats(role))
+        profile = ColumnProfile({key: values.type for key, values in parsed.items()}, True, quoted)
+        for first, a in parsed.items():
+            for second, b in parsed.items():
+                if a is not b and pa.types.is_temporal(a.type) == pa.types.is_temporal(b.type):
+                    differing = texts.filter(pc.not_equal(a.cast(pa.string()), b.cast(pa.string())))
+                    if len(differing):
+                        profile.ambiguous[first, second] = differing[0].as_py()
+        return profile
+
+    def choose_types(
+        self, profiles: Mapping[str, ColumnProfile], known: Mapping[str, str], path: str, semicolons: bool
+    ) -> dict[str, ColumnType]:
+        """Choose the type of every column, or raise DataError if one is ambiguous.
+
+        Where several formats fit, the options decide first, then `known` (the formats of the training files), then the
+        unambiguous columns. `semicolons` says that a detected separator suggests a decimal comma.
+        """
+        fitting = {name: self._filter_candidates(name, profile) for name, profile in profiles.items()}
+        evidence = {next(iter(only)) for each in fitting.values() if len(only := each.keys() - {PLAIN}) == 1}
+        types = {}
+        for name, candidates in fitting.items():
+            if not candidates:
+                types[name] = self._choose_text_type(name, profiles[name], known.get(name))
+                continue
+            choice = next(iter(candidates))
+            rival = next((other for other in candidates if (choice, other) in profiles[name].ambiguous), None)
+            if rival is not None and choice not in self._patterns:
+                supported = evidence.intersection(candidates)
+                if known.get(name) in candidates.keys() - {PLAIN}:
+                    choice = known[name]
+                elif len(supported) == 1:
+                    (choice,) = supported
+                elif choice != PLAIN or semicolons:
+                    raise _build_ambiguity_error(path, name, profiles[name].ambiguous[choice, rival], choice, rival)
+            if {choice, known.get(name)} == {formats.DAY_FIRST, formats.MONTH_FIRST}:
+                log.warning("%s: column %r has %s dates, but the training data was %s", path, name, choice, known[name])
+            arrow_type = candidates[choice]
+            if self.roles.get(name) == "clock" and getattr(arrow_type, "tz", None):
+                arrow_type = pa.string()  # the encoder needs the local time, which a conversion to UTC would lose
+            types[name] = ColumnType(arrow_type, PLAIN if choice == DECIMAL_POINT and PLAIN in candidates else choice)
+        return types
+
+    def convert(self, name: str, column: pa.Array, target: ColumnType) -> pa.Array | None:
+        """Convert one block of a column to its chosen type. Return None if it does not fit."""
+        arrow_type, value_format = target
+        if column.null_count == len(column):
+            return pa.nulls(len(column), arrow_type)
+        if pa.types.is_nested(column.type) and column.type != arrow_type:
+            rows = column.to_pylist()
+            return pa.array([r if r is None or arrow_type != pa.string() else str(r) for r in rows], arrow_type)
+        if not pa.types.is_string(column.type):
+            return column.cast(arrow_type, safe=False)
+        if value_format == TEXT:
+            column = pc.utf8_ltrim_whitespace(column) if self.options.trim_left else column
+            column = pc.utf8_rtrim_whitespace(column) if self.options.trim_right else column
+            return normalize_text(column) if name == self.label else column
+        texts = self._mask_missing(name, column)
+        if pa.types.is_string(arrow_type):
+            return pc.coalesce(formats.rewrite_values(texts, value_format), texts)
+        if texts.null_count == len(texts):
+            return pa.nulls(len(texts), arrow_type)
+        if value_format == PLAIN:
+            return texts.cast(arrow_type)
+        parsed = parse_values(texts, value_format)
+        return None if parsed is None else parsed.cast(arrow_type, safe=False)
+
+    @cached_property
+    def _patterns(self) -> tuple[str, ...]:
+        return tuple(filter(None, (self.options.timestamp_format, self.options.date_format)))
+
+    def _list_formats(self, role: Role) -> tuple[str, ...]:
+        """Return the formats that a role allows, in order of preference."""
+        if role in ("text", "verbatim") or not self.options.infer_schema:
+            return ()
+        by_decimal = {None: formats.NUMBER_FORMATS, ".": (PLAIN, DECIMAL_POINT), ",": (DECIMAL_COMMA,)}
+        numbers, times = (*by_decimal[self.options.decimal], BOOLEAN), (*self._patterns, *formats.TIME_FORMATS)
+        plain = (numbers[0], BOOLEAN)
+        allowed = {"any": numbers + times, "number": numbers, "code": plain, "unused": (*plain, *self._patterns, ISO)}
+        return allowed.get(role, times)
+
+    def _mask_missing(self, name: str, column: pa.Array) -> pa.Array:
+        # A numeric marker such as "-1" would be a number in a Parquet file, so it stays one here.
+        words = [marker for marker in self.missing if not re.match(NUMBER, marker)]
+        return trim_and_mask(column, (*MISSING_MARKERS, *words, *(() if name == self.label else PLACEHOLDERS)))
+
+    def _filter_candidates(self, name: str, profile: ColumnProfile) -> dict[str, pa.DataType]:
+        """Drop the candidates that turn JSON strings into numbers unasked, or class labels into dates."""
+        numeric = not profile.all_quoted or self.roles.get(name) == "number"
+        candidates = (profile.candidates or {}).items()
+        return {key: t for key, t in candidates if (name != self.label if pa.types.is_temporal(t) else numeric)}
+
+    def _choose_text_type(self, name: str, profile: ColumnProfile, known: str | None) -> ColumnType:
+        """Type a column that no format fits.
+
+        If it should hold numbers or times, its well-formed values are rewritten in standard form, so that the feature
+        encoder rejects only the other rows.
+        """
+        role = self.roles.get(name)
+        if profile.candidates is None and role == "number":
+            return ColumnType(pa.float64(), PLAIN)
+        if role == "number":
+            value_format = {",": DECIMAL_COMMA, ".": DECIMAL_POINT}.get(self.options.decimal or "", known)
+            return ColumnType(pa.string(), value_format if value_format in (DECIMAL_COMMA, DECIMAL_POINT) else TEXT)
+        if role in ("time", "clock"):
+            value_format = next(iter(self._patterns), known if known in formats.TIME_FORMATS else ISO)
+            return ColumnType(pa.string(), value_format or ISO)
+        return ColumnType(pa.string())
+
+
+def _parse_candidates(texts: pa.Array, allowed: tuple[str, ...]) -> dict[str, pa.Array]:
+    """Parse strings in each of the allowed formats that fits them all."""
+    parsed: dict[str, pa.Array] = {}
+    for name in allowed:
+        plain = parsed.get(PLAIN)
+        if plain is not None and (name == DECIMAL_POINT or (name == DECIMAL_COMMA and pa.types.is_integer(plain.type))):
+            parsed[name] = plain
+        elif (plain is None or name == DECIMAL_COMMA) and parse_values(texts[: formats.PROBE_ROWS], name) is not None:
+            values = parse_values(texts, name)
+            parsed |= {} if values is None else {name: values}
+    return parsed
+
+
+def _build_ambiguity_error(path: str, name: str, example: str, first: str, second: str) -> DataError:
+    if first in formats.NUMBER_FORMATS:
+        problem, fix = "have a decimal mark or a thousands separator", 'decimal to "." or ","'
+    else:
+        year, mark = "yyyy" if re.search(r"\d{4}", example) else "yy", "/" if "/" in example else "-"
+        orders = {formats.DAY_FIRST: ("dd", "MM", year), formats.MONTH_FIRST: ("MM", "dd", year)}
+        a, b = (mark.join(orders.get(order, (year, "MM", "dd"))) for order in (first, second))
+        problem, fix = f"be a {first} or a {second} date", f'dateFormat to "{a}" or "{b}"'
+    return DataError(
+        f"{path}: column {name!r} is ambiguous: {example!r} could {problem}. Set the option {fix}, or list the column "
+        f"in data.text to keep it as text. {OPTION_HELP}"
+    )

@@ -1,0 +1,104 @@
+"""Strict parsing of JSON Lines files, and of files that hold one JSON array of objects."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyarrow import json as arrow_json
+
+from sparkdl.data.io.arrow import map_leaf_types
+from sparkdl.data.io.decoding import Layout, ReadState, check_record_size, count_lines
+from sparkdl.data.io.options import OPTION_HELP, ReaderOptions
+from sparkdl.errors import DataError
+
+MIXED = {b"mixed": b"true"}  # field metadata of a string column in which some values were numbers or booleans
+# PyArrow rounds integers beyond 64 bits, and crashes on very deep nesting or on a line that is not an object.
+NEEDS_PYTHON = r":\s*-?\d{19,}\s*[,}]|(?:[\[{][^\]}\n]*){32}|(?m:^[ \t]*[^{\s])"
+MAX_DEPTH = 32
+
+
+class JsonParser:
+    """Parses blocks of JSON lines into batches. Values keep their JSON types; scalars of mixed types become strings."""
+
+    def __init__(self, layout: Layout, options: ReaderOptions, state: ReadState) -> None:
+        self._layout, self._options, self._state = layout, options, state
+
+    def parse(self, blocks: Iterable[bytes], at_start: bool) -> Iterator[pa.RecordBatch]:
+        """Yield the rows of consecutive blocks. JSON has no header, so `at_start` is ignored."""
+        if self._layout.is_document:
+            document = b""
+            for block in blocks:
+                document += block
+                check_record_size(len(document), self._state)
+            yield from self._build_batches(self._load_objects(document, 0))
+            return
+        for block in blocks:
+            if (table := _read_with_arrow(block)) is not None:
+                yield from table.to_batches()
+            else:
+                lines = enumerate(block.splitlines())
+                yield from self._build_batches([row for i, line in lines for row in self._load_objects(line, i)])
+            self._state.line += count_lines(block)
+
+    def _load_objects(self, text: bytes, line_offset: int) -> list[dict[str, Any]]:
+        """Parse one object or an array of objects."""
+        try:
+            value = json.loads(text) if text.strip() else []
+            rows = value if isinstance(value, list) else [value]
+            if all(isinstance(row, dict) and _is_shallow(row, MAX_DEPTH) for row in rows):
+                return rows
+            problem = f"a row must be an object with at most {MAX_DEPTH} levels of nesting"
+        except json.JSONDecodeError as error:
+            problem, line_offset = f"{error.msg}, at character {error.colno}", line_offset + error.lineno - 1
+        except (RecursionError, ValueError):
+            problem = "a value is too long or too deeply nested"
+        if self._options.mode == "DROPMALFORMED":
+            self._state.dropped += 1
+            return []
+        raise DataError(
+            f"{self._state.path}, line {self._state.line + line_offset}: invalid JSON ({problem}). Fix the line, or "
+            f'set the option mode to "DROPMALFORMED" to skip such lines. {OPTION_HELP}'
+        )
+
+    def _build_batches(self, rows: list[dict[str, Any]]) -> Iterator[pa.RecordBatch]:
+        fields, columns = [], []
+        for name in dict.fromkeys(name for row in rows for name in row):
+            values, metadata = [row.get(name) for row in rows], None
+            try:
+                column = pa.array(values)
+            except (pa.ArrowException, OverflowError):
+                column = pa.array([v if v is None or isinstance(v, str) else json.dumps(v) for v in values])
+                metadata = MIXED
+            fields.append(pa.field(name, column.type, metadata=metadata))
+            columns.append(column)
+        if columns:
+            yield pa.RecordBatch.from_arrays(columns, schema=pa.schema(fields))
+        elif rows:
+            yield pa.RecordBatch.from_struct_array(pa.array(rows, pa.struct([])))
+
+
+def _is_shallow(value: object, depth: int) -> bool:
+    if not isinstance(value, dict | list):
+        return True
+    return depth > 0 and all(_is_shallow(v, depth - 1) for v in (value.values() if isinstance(value, dict) else value))
+
+
+def _read_with_arrow(block: bytes) -> pa.Table | None:
+    """Parse a block with PyArrow's fast reader, or return None if it needs Python's parser."""
+    if pc.match_substring_regex(pa.array([block], pa.large_binary()), NEEDS_PYTHON)[0].as_py():
+        return None
+    read = arrow_json.ReadOptions(use_threads=False, block_size=len(block) + 1)
+    with suppress(pa.ArrowException):
+        table = arrow_json.read_json(pa.BufferReader(block), read)
+        # PyArrow turns some strings into timestamps and discards their UTC offsets. Keep the original text.
+        row_type = map_leaf_types(pa.struct(table.schema), lambda t: pa.string() if pa.types.is_timestamp(t) else t)
+        if (schema := pa.schema(list(row_type))) != table.schema:
+            table = arrow_json.read_json(pa.BufferReader(block), read, arrow_json.ParseOptions(schema))
+        table.validate(full=True)  # lists that start with null can come out corrupt
+        return table if table.num_columns else None
+    return None

@@ -1,0 +1,107 @@
+"""Normalization of Arrow columns, so that equal values encode equally whatever their physical type.
+
+Training and every scoring path read their columns through these functions. A value that cannot be converted becomes
+null, and the caller reports its row.
+"""
+
+from __future__ import annotations
+
+import unicodedata
+from collections.abc import Sequence
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from sparkdl.data.io.arrow import is_list, is_list_view, plain
+from sparkdl.data.io.values import ISO, rewrite_values
+from sparkdl.data.io.zones import to_wall_clock
+
+NUMBER = r"^[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?$"
+WITH_COMMA = r"^[+-]?((\d+|\d{1,3}(\.\d{3})+)(,\d*)?|,\d+)([eE][+-]?\d+)?$"  # dots separate thousands
+ISO_LENGTH = len("2024-01-31T12:00:00.000000")  # of a rewritten timestamp without its UTC offset
+
+
+def normalize_layout(values: pa.Array) -> pa.Array:
+    """Decode dictionary, run-end, view and extension arrays, also inside lists. The result has type `plain(type)`."""
+    target = plain(values.type)
+    if target == values.type:
+        return values
+    if isinstance(values, pa.ExtensionArray):
+        return normalize_layout(values.storage)
+    if pa.types.is_dictionary(values.type):
+        return normalize_layout(values.dictionary).take(values.indices)
+    if pa.types.is_run_end_encoded(values.type):
+        return normalize_layout(pc.run_end_decode(values))
+    if is_list(values.type) or is_list_view(values.type):
+        lengths = pc.list_value_length(values).fill_null(0).cast(pa.int64())
+        offsets = pa.concat_arrays([pa.array([0]), pc.cumulative_sum(lengths)])
+        return pa.LargeListArray.from_arrays(offsets, normalize_layout(values.flatten()), mask=values.is_null())
+    return values.cast(target)
+
+
+def normalize_string(text: str) -> str:
+    """Trim a string, compose its accents (Unicode NFC) and replace no-break spaces with spaces."""
+    return unicodedata.normalize("NFC", text).replace("\u00a0", " ").strip()
+
+
+def normalize_text(texts: pa.Array) -> pa.Array:
+    """Apply `normalize_string` to a string array."""
+    texts = pc.utf8_trim_whitespace(texts)
+    special = pc.invert(pc.string_is_ascii(texts))
+    if not special.true_count:
+        return texts
+    encoded = texts.filter(special).dictionary_encode()  # in Python, because older PyArrow does not compose accents
+    distinct = pa.array(map(normalize_string, encoded.dictionary.to_pylist()), texts.type)
+    return pc.replace_with_mask(texts, special, distinct.take(encoded.indices))
+
+
+def trim_and_mask(values: pa.Array, missing: Sequence[str]) -> pa.Array:
+    """Convert values to trimmed strings, with null for the `missing` markers."""
+    texts = pc.utf8_trim_whitespace(values.cast(pa.string()))
+    is_missing = pc.is_in(texts, pa.array(missing, pa.string()))
+    return pc.if_else(is_missing, None, texts) if is_missing.true_count else texts
+
+
+def parse_floats(texts: pa.Array, decimal: str = ".") -> pa.Array:
+    """Parse trimmed strings as float64. "true" and "false" are 1 and 0."""
+    numbers = pc.if_else(pc.match_substring_regex(texts, WITH_COMMA if decimal == "," else NUMBER), texts, None)
+    if decimal == ",":
+        numbers = pc.replace_substring(pc.replace_substring(numbers, ".", ""), ",", ".")
+    return _fill_booleans(numbers.cast(pa.float64()), texts)
+
+
+def parse_integers(texts: pa.Array) -> pa.Array:
+    """Parse trimmed strings such as "3", "3.0" and "true" as int64, exactly."""
+    (digits,) = pc.extract_regex(texts, r"^\+?(?P<digits>-?\d{1,19})(?:\.0*)?$").flatten()
+    digits = pc.if_else(pc.match_substring_regex(texts, r"^0E-\d+$"), "0", digits)  # how Arrow prints a decimal zero
+    return _fill_booleans(_cast_or_null(digits, pa.int64()), texts)
+
+
+def parse_times(texts: pa.Array, zone: str) -> pa.Array:
+    """Parse ISO 8601 strings as naive local timestamps.
+
+    A time with a UTC offset is converted to `zone`. If there is no offset or no zone, the time is taken as written.
+    """
+    standard = rewrite_values(texts, ISO)
+    as_written = _cast_or_null(pc.utf8_slice_codeunits(standard, 0, ISO_LENGTH), pa.timestamp("us"))
+    if not zone:
+        return as_written
+    has_offset = pc.greater(pc.binary_length(standard), ISO_LENGTH)
+    instants = _cast_or_null(pc.if_else(has_offset, standard, None), pa.timestamp("us", "UTC"))
+    return pc.if_else(has_offset, to_wall_clock(instants, zone), as_written)
+
+
+def _fill_booleans(numbers: pa.Array, texts: pa.Array) -> pa.Array:
+    if numbers.null_count == texts.null_count:
+        return numbers
+    return pc.coalesce(numbers, pc.index_in(pc.ascii_lower(texts), pa.array(["false", "true"])).cast(numbers.type))
+
+
+def _cast_or_null(texts: pa.Array, target: pa.DataType) -> pa.Array:
+    """Cast strings, using bisection to find the rare values that fail, such as 30 February."""
+    try:
+        return texts.cast(target)
+    except pa.ArrowInvalid:
+        if (half := len(texts) // 2) == 0:
+            return pa.nulls(1, target)
+        return pa.concat_arrays([_cast_or_null(texts[:half], target), _cast_or_null(texts[half:], target)])

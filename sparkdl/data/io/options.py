@@ -1,0 +1,186 @@
+"""The reader configuration that training and scoring share, with and without Spark."""
+
+from __future__ import annotations
+
+import codecs
+import os
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from sparkdl.credentials import redact
+from sparkdl.data.io.values import translate_pattern
+from sparkdl.errors import ConfigError
+
+TEXT_FORMATS = ("csv", "json")
+FORMAT_NAMES = {"csv": "csv", "tsv": "csv", "json": "json", "jsonl": "json", "ndjson": "json"}
+EXTENSIONS = {**FORMAT_NAMES, "tab": "csv", "psv": "csv", "parquet": "parquet", "orc": "orc", "avro": "avro"}
+COMPRESSIONS = {"gz": "gzip", "bz2": "bz2", "zst": "zstd"}
+OPTION_HELP = "Set reader options in DataFiles(path, options={...}), data.options or --option."
+
+# Option name, as in Spark where Spark has the option -> field of ReaderOptions.
+OPTION_FIELDS = {
+    "sep": "sep",
+    "delimiter": "sep",
+    "encoding": "encoding",
+    "charset": "encoding",
+    "header": "header",
+    "skipRows": "skip_rows",
+    "quote": "quote",
+    "escape": "escape",
+    "nullValue": "null_value",
+    "decimal": "decimal",
+    "dateFormat": "date_format",
+    "timestampFormat": "timestamp_format",
+    "inferSchema": "infer_schema",
+    "ignoreLeadingWhiteSpace": "trim_left",
+    "ignoreTrailingWhiteSpace": "trim_right",
+    "multiLine": "multiline",
+    "mode": "mode",
+}
+_FIELDS_BY_LOWER_NAME = {name.lower(): target for name, target in OPTION_FIELDS.items()}
+
+
+@dataclass(frozen=True)
+class DataFiles:
+    """A data path with reader options. `fit`, `evaluate` and `predict` accept it wherever they accept a path.
+
+    Args:
+        path: File, folder or object-store URL.
+        format: "parquet", "csv" or "json". By default the file extension decides.
+        options: Reader options such as `sep`, `encoding`, `decimal` and `dateFormat`. Omitted options are detected.
+
+    Example:
+        >>> from pathlib import Path
+        >>> from sparkdl.data import read_path
+        >>> _ = Path("sales.csv").write_text("day;amount\\n01/02/2024;1.250,5\\n")
+        >>> next(read_path(DataFiles("sales.csv", options={"dateFormat": "dd/MM/yyyy"}))).to_pylist()
+        [{'day': datetime.date(2024, 2, 1), 'amount': 1250.5}]
+    """
+
+    path: str | os.PathLike[str]
+    format: str | None = None
+    options: Mapping[str, Any] = field(default_factory=dict, hash=False, repr=False)
+
+    def __fspath__(self) -> str:
+        return os.fspath(self.path)
+
+    def __str__(self) -> str:
+        return os.fspath(self.path)
+
+
+class ReaderChoices(NamedTuple):
+    """How a set of text files was read. A model stores this in order to read later files in the same way.
+
+    Attributes:
+        options: Reader options that the user set.
+        detected: The file "format", the separator "sep", and the value format of each of the "columns".
+    """
+
+    options: Mapping[str, Any] = {}
+    detected: Mapping[str, Any] = {}
+
+
+@dataclass(frozen=True)
+class ReaderOptions:
+    """Validated options of the CSV and JSON readers. None means that the setting is detected.
+
+    `unsupported` names the options that only Spark's own readers implement.
+    """
+
+    sep: str | None = None
+    encoding: str | None = None
+    header: bool = True
+    skip_rows: int | None = None
+    quote: str = '"'
+    escape: str | None = None
+    null_value: str = ""
+    decimal: str | None = None
+    date_format: str | None = None
+    timestamp_format: str | None = None
+    infer_schema: bool = True
+    trim_left: bool = False
+    trim_right: bool = False
+    multiline: bool = False
+    mode: str = "FAILFAST"
+    unsupported: tuple[str, ...] = ()
+
+    @classmethod
+    def parse(cls, options: Mapping[str, Any]) -> ReaderOptions:
+        """Validate options, whose names are case-insensitive. Raises ConfigError for an invalid value."""
+        settings, unsupported = {}, []
+        for name, value in options.items():
+            target = _FIELDS_BY_LOWER_NAME.get(name.lower())
+            setting = None if target is None else _parse_option(name, target, str(value))
+            if target is not None and setting is not None:
+                settings[target] = setting
+            elif name.lower() != "enforceschema":  # columns are always matched by name
+                unsupported.append(name)
+        return cls(**settings, unsupported=tuple(unsupported))
+
+
+def _parse_option(name: str, target: str, value: str) -> Any:
+    """Convert the value of one option. Return None for a value that only Spark supports."""
+
+    def reject(rule: str) -> ConfigError:
+        return ConfigError(f"The reader option {name} must be {rule}; got {value!r}.")
+
+    if isinstance(getattr(ReaderOptions, target), bool):
+        if value.lower() not in ("true", "false"):
+            raise reject("true or false")
+        return value.lower() == "true"
+    if target == "skip_rows":
+        if not value.isdecimal():
+            raise reject("a non-negative integer")
+        return int(value)
+    if target == "decimal" and value not in (".", ","):
+        raise reject('"." or ","')
+    if target == "encoding":
+        try:
+            "".encode(value)
+        except LookupError:
+            return None
+        return codecs.lookup(value).name
+    if target in ("sep", "quote", "escape"):
+        value = value.replace("\\t", "\t").replace("\0", "")
+        if value in ("\n", "\r") or (target == "sep" and not value):
+            raise reject("a character other than a line break")
+        return value if len(value) <= 1 and value.isascii() else None
+    if target == "mode":
+        return value.upper() if value.upper() in ("FAILFAST", "DROPMALFORMED") else None
+    return None if target.endswith("_format") and translate_pattern(value) is None else value
+
+
+def merge_options(defaults: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
+    """Combine two sets of reader options. `options` overrides `defaults`, also under another name or letter case."""
+
+    def identify(name: str) -> str:
+        return _FIELDS_BY_LOWER_NAME.get(name.lower(), name.lower())
+
+    overridden = set(map(identify, options))
+    return {name: value for name, value in defaults.items() if identify(name) not in overridden} | dict(options)
+
+
+def is_listing_option(name: str) -> bool:
+    """Return whether a Spark option selects files or configures their storage, rather than describing their content."""
+    listing = ("basepath", "pathglobfilter", "recursivefilelookup", "modifiedbefore", "modifiedafter")
+    return "." in name or name.lower() in (*listing, "ignoremissingfiles", "mergeschema")
+
+
+def select_storable(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options that a model may store: those that describe file content and are not credentials."""
+    masked = redact({"options": dict(options)})["options"]
+    return {name: value for name, value in options.items() if not is_listing_option(name) and masked[name] == value}
+
+
+def detect_format(paths: Iterable[str], requested: str | None = None) -> str | None:
+    """Return Spark's name for the requested format, or else for the file extensions. None if they are unknown."""
+    if requested is not None:
+        return FORMAT_NAMES.get(requested.lower(), requested)
+    extensions = set()
+    for path in paths:
+        stem, _, extension = path.lower().rstrip("/").rpartition(".")
+        extensions.add(stem.rpartition(".")[2] if extension in COMPRESSIONS else extension)
+    formats = {EXTENSIONS.get(extension) for extension in extensions}
+    known = next((name for name in ("parquet", "orc", "avro", *TEXT_FORMATS) if name in formats), None)
+    return known or ("csv" if extensions == {"txt"} else None)

@@ -1,0 +1,263 @@
+"""The reader for CSV and JSON files, used in the local process and on Spark executors alike.
+
+Reading takes two passes. `TextReader.plan` scans all rows to validate them and infer column types. `TextTable.read`
+then converts any part of a file. The caller supplies the bytes, so this module needs no file system and no Spark.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import chain
+from typing import Any, NamedTuple
+
+import pyarrow as pa
+
+from sparkdl.data.info import DataInfo
+from sparkdl.data.io.arrow import map_leaf_types
+from sparkdl.data.io.csv import BackslashQuoteError, CsvParser, detect_csv_layout
+from sparkdl.data.io.decoding import Layout, ReadState, decode_blocks, detect_wide_encoding
+from sparkdl.data.io.inference import ColumnProfile, ColumnType, Role, TypeInference, assign_roles
+from sparkdl.data.io.jsonl import MIXED, JsonParser
+from sparkdl.data.io.options import ReaderChoices, ReaderOptions, merge_options, select_storable
+from sparkdl.data.io.values import DECIMAL_POINT, NUMBER_FORMATS, PLAIN, TEXT
+from sparkdl.data.spec import DataSpec
+from sparkdl.data.tabular.encoder import TableEncoder
+from sparkdl.errors import DataError
+
+log = logging.getLogger(__name__)
+
+
+class Split(NamedTuple):
+    """Consecutive lines of a file as chunks of bytes, and whether they include the file's start and end."""
+
+    path: str
+    chunks: Iterator[bytes]
+    at_start: bool = True
+    at_end: bool = True
+
+
+@dataclass
+class ScanResult:
+    """The outcome of scanning one split. `rescan` asks for another scan of the whole file, using `layout`."""
+
+    state: ReadState
+    layout: Layout
+    profiles: dict[str, ColumnProfile] = field(default_factory=dict)
+    error: str | None = None
+    rescan: bool = False
+
+
+# Scans all splits of the given files. Given None, it scans the first split of every file.
+Scanner = Callable[[Mapping[str, Layout] | None], Iterable[ScanResult]]
+
+
+class TextReader:
+    """Detects the layout and column types of CSV or JSON files. See `open_files` for the arguments."""
+
+    def __init__(
+        self,
+        file_format: str,
+        options: Mapping[str, Any],
+        *,
+        spec: DataSpec | None = None,
+        info: DataInfo | None = None,
+        like: ReaderChoices | None = None,
+        columns: Collection[str] | None = None,
+        expect: Collection[str] = (),
+        text: Collection[str] = (),
+    ) -> None:
+        known = like or (ReaderChoices() if info is None else ReaderChoices(info.csv, info.detected))
+        spec = spec or (None if info is None else info.spec)
+        inherited = known.options if known.detected.get("format", "csv") == file_format else {}
+        self.format, self.columns, self.all_options = file_format, columns, merge_options(inherited, options)
+        # These settings of the training files are only hints, so that a model still reads a standard file.
+        own, self._hints = ReaderOptions.parse(options), ReaderOptions.parse(self.all_options)
+        self.options = replace(
+            self._hints, sep=own.sep, encoding=own.encoding, skip_rows=own.skip_rows, decimal=own.decimal, mode=own.mode
+        )
+        if not self.options.header:  # without names, nothing shows where the data starts
+            self.options = replace(self.options, skip_rows=self._hints.skip_rows)
+        self._known_sep: str = known.detected.get("sep") or self._hints.sep or ","
+        self._known_formats: Mapping[str, str] = known.detected.get("columns", {})
+        roles: dict[str, Role] = {} if spec is None else assign_roles(spec, info)
+        was_text = [name for name, each in self._known_formats.items() if each == TEXT]
+        roles |= dict.fromkeys([*text, *(name for name in was_text if roles.get(name) in ("any", "code"))], "text")
+        self.text_columns = tuple(name for name, role in roles.items() if role == "text")
+        self._expected = tuple(dict.fromkeys((*roles, *(columns or ()), *expect)))
+        self._features = frozenset(() if spec is None else spec.features)
+        encoder = info.preprocess if info is not None and isinstance(info.preprocess, TableEncoder) else None
+        self._timestamps = set() if encoder is None else {c.name for c in encoder.columns if c.source == "time"}
+        self.inference = TypeInference(self.options, roles)
+        if spec is not None:
+            self.inference = TypeInference(self.options, roles, "unused", spec.label, spec.missing)
+
+    def scan(self, split: Split, layout: Layout | None) -> ScanResult:
+        """Validate a split and profile its columns. Without a `layout`, the split must start the file."""
+        result, complete = ScanResult(ReadState(split.path), layout or Layout()), split.at_start and split.at_end
+        try:
+            if layout is None:
+                result.layout, blocks = self._detect_layout(split.chunks, result.state)
+            else:
+                blocks = decode_blocks(split.chunks, layout, result.state)
+        except DataError as error:
+            return replace(result, error=str(error))
+        if layout is None and not complete:
+            return replace(result, rescan=True)
+        try:
+            self._profile(self.parse(blocks, result.layout, result.state, split.at_start), result)
+        except DataError as error:
+            result.error = str(error)
+            undecided = split.at_start and not result.layout.escape and self.options.escape is None
+            if isinstance(error, BackslashQuoteError) and undecided and (complete or not result.state.multiline):
+                return replace(result, layout=replace(result.layout, escape="\\"), rescan=True)
+        except (pa.ArrowException, UnicodeError) as error:
+            result.error = f"{split.path} cannot be read as {self.format}: {error}"
+        if result.error or result.state.multiline:
+            # The split with the first quoted line break always notices it. Later splits may have started inside quotes,
+            # and none knows its line numbers, so only a sequential scan can be trusted.
+            return replace(result, layout=replace(result.layout, splittable=False), rescan=not complete)
+        return result
+
+    def plan(self, scan: Scanner, path: str) -> TextTable:
+        """Scan all files and choose the column types. Raises DataError for malformed or ambiguous files."""
+        finished: list[ScanResult] = []
+        pending: dict[str, Layout] | None = None
+        while pending is None or pending:
+            results = sorted(scan(pending), key=lambda result: (result.state.path, result.layout.escape))
+            pending = {result.state.path: result.layout for result in results if result.rescan}
+            finished += [result for result in results if result.state.path not in pending]
+            if message := next((result.error for result in finished if result.error), None):
+                raise DataError(message)
+        finished.sort(key=lambda result: result.state.path)
+        layouts = {result.state.path: result.layout for result in finished}
+        profiles = self._merge_profiles(finished)
+        if not profiles:
+            raise DataError(f"{path} is empty: it has no rows and no columns. Check the program that wrote it.")
+        self._log_warnings(finished, profiles)
+        sep = next((layout.sep for layout in layouts.values() if layout.names), ",")
+        # Another separator means another exporting program, so the training files say nothing about its numbers.
+        known = {n: f for n, f in self._known_formats.items() if sep == self._known_sep or f not in NUMBER_FORMATS}
+        types = self.inference.choose_types(profiles, known, path, sep == ";" != self._hints.sep)
+        for name, column in types.items():
+            arrow_type = map_leaf_types(column.arrow_type, self._replace_leaf_type)
+            if name in self._timestamps and pa.types.is_date(arrow_type):  # pandas omits times that are all midnight
+                log.warning("%s: column %r has no time of day, unlike the training data; assuming midnight", path, name)
+                arrow_type = pa.timestamp("us")
+            types[name] = column._replace(arrow_type=arrow_type)
+        formats = {
+            name: DECIMAL_POINT if column == (pa.float64(), PLAIN) else column.value_format
+            for name, column in types.items()
+            if name in self.inference.roles or self.inference.default_role == "any"
+        }
+        detected = {"format": self.format, "sep": sep, "columns": formats}
+        return TextTable(self, layouts, types, ReaderChoices(select_storable(self.all_options), detected))
+
+    def parse(
+        self, blocks: Iterable[bytes], layout: Layout, state: ReadState, at_start: bool
+    ) -> Iterator[pa.RecordBatch]:
+        """Parse UTF-8 blocks into batches whose columns are not yet converted."""
+        parser = CsvParser if self.format == "csv" else JsonParser
+        return parser(layout, self.options, state).parse(blocks, at_start)
+
+    def _replace_leaf_type(self, leaf: pa.DataType) -> pa.DataType:
+        if pa.types.is_null(leaf):  # the elements of lists that are all empty
+            return pa.string()
+        return pa.int64() if self.format == "json" and pa.types.is_integer(leaf) else leaf
+
+    def _detect_layout(self, chunks: Iterator[bytes], state: ReadState) -> tuple[Layout, Iterator[bytes]]:
+        """Detect the layout from the first block. Also return all decoded blocks, including the first."""
+        options, first = self.options, next(chunks, b"")
+        if first.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0", b"\x1f\x8b", b"PAR1\x15")):
+            raise DataError(
+                f"{state.path} is a spreadsheet, archive or Parquet file, not {self.format} text. Export it as CSV, or "
+                "correct the file extension."
+            )
+        encoding = detect_wide_encoding(first) or options.encoding
+        escape = "" if options.escape in (None, options.quote) else str(options.escape)
+        splittable = not (encoding or "").startswith(("utf-16", "utf-32"))
+        layout = Layout(encoding, self._hints.encoding, self._known_sep, escape, splittable=splittable)
+        blocks = decode_blocks(chain([first], chunks), layout, state)
+        head = next(blocks, b"")
+        while head.isspace() and (block := next(blocks, b"")):
+            head += block
+        if self.format == "csv":
+            layout = detect_csv_layout(head, layout, options, self._expected, state)
+            # In a file of nothing but features, an empty row is a sample whose values are all missing.
+            layout = replace(layout, keep_empty_rows=self._features.issuperset(layout.names))
+        elif options.multiline or re.match(rb"\s*\[(?![^\r\n]*\][ \t]*[\r\n]+\[)", head):
+            layout = replace(layout, is_document=True, splittable=False)
+        return layout, chain([head], blocks)
+
+    def _profile(self, batches: Iterable[pa.RecordBatch], result: ScanResult) -> None:
+        """Collect the profiles of the selected columns in `result`."""
+        selected = None if self.columns is None else set(self.columns)
+        result.profiles = {name: ColumnProfile() for name in result.layout.names}
+        for batch in batches:
+            for column, values in zip(batch.schema, batch.columns, strict=True):
+                profile = result.profiles.setdefault(column.name, ColumnProfile())
+                if (selected is None or column.name in selected) and profile.candidates != {}:
+                    quoted = self.format == "json" and column.metadata != MIXED
+                    profile.merge(self.inference.profile(column.name, values, quoted))
+            if self.format == "csv" and batch.num_rows and _ends_with_totals(batch):
+                result.state.warnings.add("seems to have a totals row, which is read as data. Remove that row.")
+
+    def _merge_profiles(self, results: Sequence[ScanResult]) -> dict[str, ColumnProfile]:
+        profiles: dict[str, ColumnProfile] = {}
+        for result in results:
+            for name, profile in result.profiles.items():
+                profiles.setdefault(name, ColumnProfile()).merge(profile)
+        if self.format == "json":  # key order has no meaning; Spark sorts too
+            return dict(sorted(profiles.items()))
+        # A trailing separator leaves a column without a name and without values.
+        blank = {name for name, profile in profiles.items() if re.fullmatch(r"_c\d+", name) and not profile.has_text}
+        kept = profiles.keys() - (blank.difference(self._expected) if self.options.header else set())
+        return {name: profile for name, profile in profiles.items() if name in kept}
+
+    def _log_warnings(self, results: Sequence[ScanResult], present: Collection[str]) -> None:
+        """Log each distinct warning once, naming the first file that it applies to."""
+        paths: dict[str, set[str]] = {}
+        for result in results:
+            names = set(result.layout.names)
+            absent = [name for name in self._expected if names and name in present and name not in names]
+            lacks = [f"has no column {name!r}, so its rows get missing values there." for name in absent]
+            for warning in (*result.state.warnings, *lacks):
+                paths.setdefault(warning, set()).add(result.state.path)
+        for warning, files in sorted(paths.items()):
+            log.warning("%s%s %s", min(files), f" (and {len(files) - 1} more)" if len(files) > 1 else "", warning)
+        if damaged := [result.state for result in results if result.state.dropped]:
+            log.warning(
+                "skipped %d malformed row(s), the first in %s", sum(s.dropped for s in damaged), damaged[0].path
+            )
+
+
+def _ends_with_totals(batch: pa.RecordBatch) -> bool:
+    first = str(batch.column(0)[-1].as_py())
+    return bool(re.fullmatch(r"(?i)(grand )?totals?:?|sum", first)) and any(not c[-1].is_valid for c in batch.columns)
+
+
+@dataclass(frozen=True)
+class TextTable:
+    """Scanned text files: the layout of each file and the type of each column."""
+
+    reader: TextReader
+    layouts: Mapping[str, Layout]
+    types: Mapping[str, ColumnType]
+    choices: ReaderChoices
+
+    @property
+    def schema(self) -> pa.Schema:
+        """All columns of the files. Columns that the reader did not select are reported as strings."""
+        return pa.schema([(name, column.arrow_type) for name, column in self.types.items()])
+
+    def read(self, split: Split, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
+        """Yield the named columns of a split in their inferred types, omitting those that the split lacks."""
+        layout, state = self.layouts[split.path], ReadState(split.path)
+        for batch in self.reader.parse(decode_blocks(split.chunks, layout, state), layout, state, split.at_start):
+            present = set(batch.schema.names)
+            columns = {n: self.reader.inference.convert(n, batch[n], self.types[n]) for n in names if n in present}
+            if any(column is None for column in columns.values()):
+                raise DataError(f"{split.path} changed while it was being read. Run again once it is complete.")
+            yield pa.record_batch(columns) if columns else batch.select([])

@@ -1,0 +1,250 @@
+"""Reading of data files into Spark DataFrames.
+
+For CSV and JSON, Spark only lists, decompresses and splits the files. Tasks pass the raw lines to the parser that also
+runs without Spark (`sparkdl.data.io.text_table`), so both give the same rows and the same errors.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import asdict
+from functools import partial
+from itertools import groupby
+from typing import Any
+from urllib.parse import unquote
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import functions as F
+from pyspark.sql import types as T
+
+from sparkdl.credentials import redact
+from sparkdl.data.info import DataInfo
+from sparkdl.data.io.decoding import BLOCK_BYTES, Layout, ReadState
+from sparkdl.data.io.files import conform_batch
+from sparkdl.data.io.hive_partitions import parse_partitions, partition_types
+from sparkdl.data.io.inference import ColumnProfile
+from sparkdl.data.io.options import TEXT_FORMATS, ReaderChoices, detect_format, is_listing_option, select_storable
+from sparkdl.data.io.text_table import ScanResult, Split, TextReader, TextTable
+from sparkdl.data.spark.columns import named_column
+from sparkdl.data.spark.errors import SPARK_ERRORS, readable
+from sparkdl.data.spark.native_csv import read_natively
+from sparkdl.data.spark.session import use_own_python
+from sparkdl.data.spec import DataSpec
+from sparkdl.errors import DataError
+from sparkdl.versions import from_arrow_schema, to_arrow_schema
+
+__all__ = ["CHOICES_KEY", "get_choices", "read_files"]
+
+log = logging.getLogger(__name__)
+
+CHOICES_KEY = "sparkdl.reader"  # column metadata that carries ReaderChoices from `read_files` to the model
+LINE = "_sparkdl_line"  # Spark's default name, "value", could clash with a partition column
+
+
+def read_files(
+    spark: SparkSession,
+    path: str | os.PathLike[str] | Sequence[str],
+    format: str | None = None,
+    options: Mapping[str, Any] | None = None,
+    *,
+    spec: DataSpec | None = None,
+    info: DataInfo | None = None,
+    like: DataFrame | None = None,
+    columns: Collection[str] | None = None,
+    expect: Collection[str] = (),
+    text: Collection[str] = (),
+) -> DataFrame:
+    """Read data files as a DataFrame. CSV and JSON files are validated and typed at once, by a full scan.
+
+    Args:
+        spark: Spark session.
+        path: File, folder or glob pattern, or a list of them.
+        format: Any Spark format. By default the file extensions decide, and unknown ones mean Parquet.
+        options: Reader options.
+        spec: Data spec for training. It restricts the types of the columns that it describes.
+        info: Data description of a trained model (`model.data`), whose column types and reader choices apply.
+        like: Training data from this function, whose reader choices apply to these validation or test files.
+        columns: Columns to keep from text files. If any is absent, all are kept. Defaults to all.
+        expect: Further column names that help to find a CSV header.
+        text: Further columns of text files or folders that stay strings.
+
+    Raises:
+        DataError: If a file is missing, malformed or ambiguous.
+        ConfigError: If a reader option is invalid.
+    """
+    paths = [os.fspath(path)] if isinstance(path, str | os.PathLike) else list(path)
+    name, options = redact(paths[0]) + (", ..." if len(paths) > 1 else ""), options or {}
+    listing = {key: value for key, value in options.items() if is_listing_option(key)}
+    file_format = detect_format(paths, format)
+    try:
+        file_format = file_format or detect_format(_load_lines(spark, paths, listing).inputFiles()) or "parquet"
+        content = {key: options[key] for key in options if key not in listing and file_format in TEXT_FORMATS}
+        choices = None if like is None else get_choices(like)
+        reader = TextReader(
+            file_format, content, spec=spec, info=info, like=choices, columns=columns, expect=expect, text=text
+        )
+        if file_format not in TEXT_FORMATS:
+            return _read_binary(spark, paths, reader, options)
+        if unsupported := ", ".join(reader.options.unsupported):
+            log.warning("%s is read by Spark's own parser, without format detection, because of: %s", name, unsupported)
+            rows = read_natively(spark, paths, reader, listing)
+            choices = ReaderChoices(select_storable(reader.all_options), {"format": file_format})
+        else:
+            rows, choices = _read_text(_load_lines(spark, paths, listing), reader, name)
+    except SPARK_ERRORS as error:
+        raise DataError(f"{name} cannot be read as {file_format or 'parquet'}: {readable(error)}") from error
+    return rows if spec is None and info is not None else _attach_choices(rows, choices, reader.inference.label)
+
+
+def get_choices(df: DataFrame) -> ReaderChoices | None:
+    """Return the reader choices that `read_files` attached to a DataFrame, if any."""
+    stored = next((field.metadata[CHOICES_KEY] for field in df.schema if CHOICES_KEY in field.metadata), None)
+    return None if stored is None else ReaderChoices(*json.loads(stored))
+
+
+def _attach_choices(df: DataFrame, choices: ReaderChoices, label: str | None) -> DataFrame:
+    carrier, metadata = label if label in df.columns else df.columns[-1], {CHOICES_KEY: json.dumps(choices)}
+    return df.select(*(named_column(n).alias(n, metadata=metadata if n == carrier else {}) for n in df.columns))
+
+
+def _read_binary(spark: SparkSession, paths: list[str], reader: TextReader, options: Mapping[str, Any]) -> DataFrame:
+    """Read a format that has its own schema, keeping partition columns as strings where they must be text."""
+    source = spark.read.format(reader.format).options(**options)
+    rows = source.load(paths[0] if len(paths) == 1 else paths)
+    text = {f.name for f in rows.schema if f.name in reader.text_columns and f.dataType != T.StringType()}
+    if not text or reader.format not in ("parquet", "orc", "avro"):
+        return rows
+    text &= set(_load_lines(spark, paths, options).columns)
+    fields = [T.StructField(f.name, T.StringType()) if f.name in text else f for f in rows.schema]
+    return source.schema(T.StructType(fields)).load(paths)
+
+
+def _load_lines(spark: SparkSession, paths: list[str], options: Mapping[str, Any]) -> DataFrame:
+    """Load the undecoded lines and the partition columns. Carriage returns stay part of the lines."""
+    return spark.read.format("text").schema(f"{LINE} string").options(**options, lineSep="\n").load(paths)
+
+
+def _read_text(source: DataFrame, reader: TextReader, name: str) -> tuple[DataFrame, ReaderChoices]:
+    use_own_python(source.sparkSession)
+    start, length, size = (F.col(f"_metadata.file_{key}") for key in ("block_start", "block_length", "size"))
+    lines = source.select(
+        F.col("_metadata.file_path").alias("uri"),
+        (2 * start + (start + length >= size).cast("long")).alias("split"),  # the lowest bit marks the last split
+        F.col(LINE).cast("binary").alias("line"),
+    )
+    uris: dict[str, str] = {}
+
+    def scan(layouts: Mapping[str, Layout] | None) -> Iterator[ScanResult]:
+        selected = lines.where("split < 2") if layouts is None else _select_files(lines, layouts, uris)
+        task = partial(_scan_splits, reader, layouts or {})
+        for uri, result in selected.mapInArrow(task, "uri string, result string").collect():
+            uris[_to_display_path(uri)] = uri
+            yield _decode_result(result)
+
+    table = reader.plan(scan, name)
+    keys = [key for key in source.columns if key != LINE]
+    folders = {path: parse_partitions(unquote(uri).split("/")[:-1]) for path, uri in uris.items()}
+    partitions = {path: {key: values.get(key) for key in keys} for path, values in folders.items()}
+    types = {field.name: field.type for field in table.schema}
+    types |= partition_types(list(partitions.values()), reader.text_columns)
+    if reader.columns is not None and types.keys() >= set(reader.columns):  # else later errors list all columns
+        types = {key: value for key, value in types.items() if key in reader.columns}
+    schema = from_arrow_schema(pa.schema(list(types.items())))
+    task = partial(_read_splits, table, to_arrow_schema(schema), partitions)
+    rows = _select_files(lines, table.layouts, uris).mapInArrow(task, schema)
+    # Naive times are features as written. In all other columns they get Spark's usual type, in the session time zone.
+    naive = [f.name for f in schema if f.dataType == T.TimestampNTZType() and f.name not in reader.inference.roles]
+    if naive and reader.inference.default_role == "unused":
+        rows = rows.withColumns({key: named_column(key).cast("timestamp") for key in naive})
+    return rows, table.choices
+
+
+def _select_files(lines: DataFrame, layouts: Mapping[str, Layout], uris: Mapping[str, str]) -> DataFrame:
+    """Select the lines of the given files. Each file that is not splittable goes to a single task, in order."""
+    parts = []
+    for splittable in (True, False):
+        if chosen := [uris[path] for path, layout in layouts.items() if layout.splittable == splittable]:
+            part = lines if len(chosen) == len(uris) else lines.where(F.col("uri").isin(chosen))
+            if not splittable:
+                part = part.withColumn("position", F.monotonically_increasing_id()).repartition(len(chosen), "uri")
+                part = part.sortWithinPartitions("uri", "split", "position")
+                part = part.select("uri", F.lit(1).cast("long").alias("split"), "line")
+            parts.append(part)
+    return parts[0] if len(parts) == 1 else parts[0].unionAll(parts[1])
+
+
+def _to_display_path(uri: str) -> str:
+    path = unquote(uri)
+    return "/" + path.removeprefix("file:").lstrip("/") if path.startswith("file:") else str(redact(path))
+
+
+def _group_splits(batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[str, Split]]:
+    """Reassemble a task's lines into file splits, each with the URI of its file."""
+    for (uri, code), runs in groupby(_join_lines(batches), key=lambda run: run[:2]):
+        yield uri, Split(_to_display_path(uri), _coalesce(run[2] for run in runs), code < 2, bool(code % 2))
+
+
+def _join_lines(batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[str, int, bytes]]:
+    """Yield (URI, split code, text) for each run of lines from the same split."""
+    for batch in batches:
+        uris, codes, lines = batch.columns
+        start = 0
+        for stop in sorted({end for keys in (uris, codes) for end in pc.run_end_encode(keys).run_ends.to_pylist()}):
+            text = pc.binary_join(pa.ListArray.from_arrays([start, stop], lines), pa.scalar(b"\n", lines.type))
+            yield uris[start].as_py(), codes[start].as_py(), text[0].as_py() + b"\n"
+            start = stop
+
+
+def _coalesce(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Regroup chunks into blocks of BLOCK_BYTES, the same blocks that are read without Spark."""
+    buffer = bytearray()
+    for chunk in chunks:
+        buffer += chunk
+        while len(buffer) >= BLOCK_BYTES:
+            yield bytes(buffer[:BLOCK_BYTES])
+            del buffer[:BLOCK_BYTES]
+    yield bytes(buffer)
+
+
+def _scan_splits(
+    reader: TextReader, layouts: Mapping[str, Layout], batches: Iterator[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
+    for uri, split in _group_splits(batches):
+        yield pa.record_batch({"uri": [uri], "result": [_encode_result(reader.scan(split, layouts.get(split.path)))]})
+
+
+def _read_splits(
+    table: TextTable,
+    schema: pa.Schema,
+    partitions: Mapping[str, Mapping[str, str | None]],
+    batches: Iterator[pa.RecordBatch],
+) -> Iterator[pa.RecordBatch]:
+    for _, split in _group_splits(batches):
+        for batch in table.read(split, schema.names):
+            yield conform_batch(batch, schema, partitions[split.path], split.path)
+
+
+def _encode_result(result: ScanResult) -> str:
+    """Serialize a scan result as JSON, so that the driver does not have to unpickle task output."""
+    profiles = {}
+    for name, profile in result.profiles.items():
+        types = profile.candidates
+        encoded = None if types is None else pa.schema(list(types.items())).serialize().to_pybytes().hex()
+        profiles[name] = [encoded, profile.has_text, profile.all_quoted, list(profile.ambiguous.items())]
+    return json.dumps(
+        [asdict(result.state), asdict(result.layout), profiles, result.error, result.rescan], default=list
+    )
+
+
+def _decode_result(text: str) -> ScanResult:
+    state, layout, profiles, error, rescan = json.loads(text)
+    for name, (encoded, has_text, all_quoted, ambiguous) in profiles.items():
+        types = encoded and {f.name: f.type for f in pa.ipc.read_schema(pa.py_buffer(bytes.fromhex(encoded)))}
+        profiles[name] = ColumnProfile(types, has_text, all_quoted, {(a, b): value for (a, b), value in ambiguous})
+    state["warnings"], layout["names"] = set(state["warnings"]), tuple(layout["names"])
+    return ScanResult(ReadState(**state), Layout(**layout), profiles, error, rescan)

@@ -1,0 +1,68 @@
+"""Fallback to Spark's own CSV and JSON parsers, for reader options that only they implement."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+from pyspark.sql import Column, DataFrame, SparkSession
+from pyspark.sql import functions as F
+from pyspark.sql import types as T
+
+from sparkdl.data.io.normalize import NUMBER
+from sparkdl.data.io.options import merge_options
+from sparkdl.data.io.text_table import TextReader
+from sparkdl.data.spark.columns import named_column
+from sparkdl.errors import ConfigError
+
+__all__ = ["read_natively", "with_numbers"]
+
+INTEGER = r"^[+-]?\d{1,18}$"  # always fits in int64
+LONG_IDENTIFIER = r"^[+-]?\d{19,}$"  # would collide as floats
+PROBE_ROWS = 1000  # rules out most text columns cheaply
+STRICT_CSV = {"header": True, "inferSchema": True, "escape": '"', "multiLine": True, "enforceSchema": False}
+
+
+def read_natively(spark: SparkSession, paths: list[str], reader: TextReader, listing: Mapping[str, Any]) -> DataFrame:
+    """Read text files with Spark's parser, configured for standard quoting and to fail on malformed rows."""
+    if reader.options.decimal or reader.options.skip_rows:
+        raise ConfigError(
+            "The reader options decimal and skipRows cannot be combined with options that need Spark's own parser; got "
+            f"{', '.join(reader.options.unsupported)}."
+        )
+    options = merge_options({"mode": "FAILFAST", **(STRICT_CSV if reader.format == "csv" else {})}, reader.all_options)
+    source = spark.read.format(reader.format).options(**options, **listing)
+    rows = source.load(paths)
+    text = {f.name for f in rows.schema if f.name in reader.text_columns and isinstance(f.dataType, T.AtomicType)}
+    if text:
+        fields = [T.StructField(f.name, T.StringType()) if f.name in text else f for f in rows.schema]
+        rows = source.schema(T.StructType(fields)).load(paths)
+    if reader.format != "csv" or not reader.options.infer_schema:
+        return rows
+    numeric = [name for name, role in reader.inference.roles.items() if role in ("any", "number")]
+    return with_numbers(rows, numeric, reader.inference.missing)
+
+
+def with_numbers(df: DataFrame, names: Collection[str], missing: Sequence[str]) -> DataFrame:
+    """Cast the named string columns to numbers if they hold only numbers and `missing` markers.
+
+    Spark's schema inference turns a numeric column into strings as soon as it contains one "NA".
+    """
+    candidates = [f.name for f in df.schema if f.name in names and f.dataType == T.StringType()]
+    for rows in (df.limit(PROBE_ROWS), df):
+        if not candidates:
+            return df
+        (totals,) = rows.agg(*(c for name in candidates for c in _count_values(name, missing))).collect()
+        counts = {name: tuple(totals[3 * i : 3 * i + 3]) for i, name in enumerate(candidates)}
+        candidates = [name for name, (numbers, words, _) in counts.items() if not words and (numbers or rows is not df)]
+    for name in candidates:
+        value = F.trim(named_column(name))
+        df = df.withColumn(name, F.when(~value.isin([*missing]), value.cast("double" if counts[name][2] else "bigint")))
+    return df
+
+
+def _count_values(name: str, missing: Sequence[str]) -> list[Column]:
+    """Build aggregates that count the numbers, non-numbers and non-integers among a column's non-missing values."""
+    value = F.trim(named_column(name))
+    present, number = ~value.isin([*missing]), value.rlike(NUMBER) & ~value.rlike(LONG_IDENTIFIER)
+    return [F.count(F.when(present & condition, 1)) for condition in (number, ~number, ~value.rlike(INTEGER))]
