@@ -100,12 +100,15 @@ def alias_member(cls: type, old: str, new: str) -> None:
     """Add `old` to a class as a deprecated name of its method, property or field `new`."""
     warn = functools.partial(warn_deprecated, f"{cls.__name__}.{old}", f"{cls.__name__}.{new}")
     target = inspect.getattr_static(cls, new, None)
+    function: Any = getattr(target, "__func__", target)
 
     def get(self: Any) -> Any:
         warn()
         if inspect.getattr_static(self, old) is not vars(cls)[old] and hasattr(target, "__get__"):
             # Reached through super() from an override of the old name: dispatching on self would recurse.
-            return target.__get__(*((None, self) if inspect.isclass(self) else (self, type(self))))  # type: ignore[union-attr]
+            instance, owner = (None, self) if inspect.isclass(self) else (self, type(self))
+            inherited = (vars(base) for base in owner.__mro__ if base is cls or old not in vars(base))
+            return next(members[new] for members in inherited if new in members).__get__(instance, owner)
         return getattr(self, new)
 
     def assign(self: Any, value: Any) -> None:
@@ -118,9 +121,9 @@ def alias_member(cls: type, old: str, new: str) -> None:
     call.__name__ = old
     call.__doc__ = get.__doc__ = f"Deprecated alias of `{new}`."
     if isinstance(target, staticmethod):
-        setattr(cls, old, staticmethod(functools.update_wrapper(lambda *a, **k: call(cls, *a, **k), target.__func__)))
+        setattr(cls, old, staticmethod(functools.update_wrapper(lambda *a, **k: call(cls, *a, **k), function)))
     elif isinstance(target, classmethod) or inspect.isfunction(target):
-        functools.update_wrapper(call, getattr(target, "__func__", target), assigned=())  # copies the signature
+        functools.update_wrapper(call, function, assigned=())  # copies the signature
         vars(call).pop("__isabstractmethod__", None)
         setattr(cls, old, classmethod(call) if isinstance(target, classmethod) else call)
     else:

@@ -175,11 +175,11 @@ def resolve_training(value: Training | Mapping[str, Any] | None) -> Training:
     return Training() if value is None else from_python(Training, value, "training")
 
 
-def resolve_callbacks(value: Sequence[Callback] | Callback | None) -> tuple[Callback, ...]:
+def resolve_callbacks(value: object) -> tuple[Callback, ...]:
     """Convert one callback, several or None to a tuple, rejecting names, classes and plain functions."""
-    callbacks = (
-        tuple(value) if isinstance(value, Iterable) and not isinstance(value, str) else (value,) if value else ()
-    )
+    if value is None:
+        return ()
+    callbacks = tuple(value) if isinstance(value, Iterable) and not isinstance(value, str) else (value,)
     for callback in callbacks:
         if inspect.isclass(callback) or not hasattr(callback, "epoch_end"):
             raise InvalidTypeError(f"callbacks must be Callback instances, such as EarlyStopping(); got {callback!r}.")

@@ -94,11 +94,15 @@ def test_override_of_an_old_method_name_is_still_called():
     alias_member(Base, "scaled", "scale")
     alias_member(Base, "created", "create")
 
-    class Custom(Base):
-        def scaled(self, by=1):
-            return super().scaled(by=by) + 1
+    class BuiltIn(Base):
+        def scale(self, factor=1):
+            return 10 * factor
 
-    assert (Base().scaled(by=3), Custom.created().scale(3)) == (6, 7)
+    class Custom(BuiltIn):
+        def scaled(self, by=1):
+            return super().scaled(by) + 1
+
+    assert (Base().scaled(by=3), Custom.created().scale(3)) == (6, 31)
     with pytest.raises(TypeError, match="got both factor and its old name by"):
         Base().scale(by=1, factor=1)
 

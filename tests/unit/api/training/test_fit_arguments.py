@@ -220,7 +220,7 @@ def test_failed_evaluation_reports_the_saved_model_path(tmp_path: Path) -> None:
         model = "model"
     """
     (tmp_path / "x.toml").write_text(textwrap.dedent(text))
-    with pytest.raises(DataError, match=r"The test failed: label 'no\.' .* lies in .*/model"):
+    with pytest.raises(DataError, match=r"failed: label 'no\.' .* was saved to .*/model"):
         job.train(load(tmp_path / "x.toml"), None)
     assert sparkdl.load(str(tmp_path / "model")).classes == ("no", "yes")
     assert "train.loss" in json.loads((tmp_path / "model/metrics.json").read_text())

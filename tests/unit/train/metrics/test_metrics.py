@@ -316,7 +316,7 @@ def test_metric_arguments_are_decoded_and_validated() -> None:
     assert encode_metric(F1("micro")) == {"kind": "f1", "average": "micro"}
     with pytest.raises(ValueError, match="Did you mean 'accuracy'"):
         decode_metric("acuracy")
-    with pytest.raises(ValueError, match="unexpected keyword"):
+    with pytest.raises(ValueError, match="unknown key"):
         decode_metric({"kind": "auc", "bin": 3})
 
 
