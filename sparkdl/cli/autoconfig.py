@@ -17,12 +17,16 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import SparkSession
 
+from sparkdl.backends.spark.hadoop_fs import spark_path
 from sparkdl.cli.command import add_reader_options, parse_columns
 from sparkdl.config import DataConfig
 from sparkdl.credentials import redact
+from sparkdl.data import DataFiles
 from sparkdl.data.io.arrow import is_list, is_number, is_text, is_vector, is_whole, plain
+from sparkdl.data.io.files import open_files
 from sparkdl.data.schema import check_columns
 from sparkdl.data.spark.columns import named_column
+from sparkdl.data.spark.files import read_files
 from sparkdl.data.tabular.column_types import infer, kind_to_json
 from sparkdl.errors import DataError
 from sparkdl.versions import to_arrow, tomllib
@@ -121,9 +125,6 @@ def _read_sample(spark: SparkSession | None, data: DataConfig) -> tuple[pa.Table
 
     The first rows alone would misjudge the task when a file is sorted by its label.
     """
-    from sparkdl.data import DataFiles
-    from sparkdl.data.io.files import open_files
-    from sparkdl.data.spark.files import read_files
 
     path, label = str(data.train), str(data.spec.label)
     if spark is None:
@@ -132,7 +133,7 @@ def _read_sample(spark: SparkSession | None, data: DataConfig) -> tuple[pa.Table
         first = next((batch for batch in source.batches() if batch.num_rows), None)
         sample = source.schema.empty_table() if first is None else pa.Table.from_batches([first[:SAMPLE_ROWS]])
         return sample, (pc.unique(batch[label]).to_pylist() for batch in source.batches())
-    rows = read_files(spark, path, data.format, data.options, expect=[label])
+    rows = read_files(spark, spark_path(path, spark), data.format, data.options, expect=[label])
     check_columns([label], rows.columns)
 
     def collect_labels() -> Iterable[Sequence[Any]]:

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import posixpath
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -15,23 +13,25 @@ import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructType
 
-from sparkdl.api._filesystem import files_at
-from sparkdl.api.model import TrainedModel
+from sparkdl.api._filesystem import files_at, locate
+from sparkdl.api.model import TrainedModel, described
 from sparkdl.api.training.from_config import checkpoint_plan, fit_config
-from sparkdl.cli.csv_columns import with_numbers
+from sparkdl.backends.spark.hadoop_fs import spark_path
 from sparkdl.cli.saving import METRICS, check_model, check_output, find_legacy_metrics, save, save_report
 from sparkdl.config import Config, DataConfig, TrackingConfig, to_dict
 from sparkdl.credentials import redact
-from sparkdl.data import Category, synthetic
-from sparkdl.data.io.files import existing
-from sparkdl.data.spark.errors import SPARK_ERRORS
-from sparkdl.data.spark.materialize import packing_of, readable
+from sparkdl.data import DataFiles, DataInfo, synthetic
+from sparkdl.data.io.options import detect_format
+from sparkdl.data.spark.files import read_files
+from sparkdl.data.spark.materialize import packing_of
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
-from sparkdl.errors import ConfigError, DataError, SparkdlError
+from sparkdl.errors import ConfigError, SparkdlError
 from sparkdl.nn import parameter_table, summary
 from sparkdl.storage.records import write_json
 from sparkdl.tracking import MlflowRun, TensorBoard, Tracker
 from sparkdl.train import INTERRUPTED, Callback, HistoryFile, Progress, Task
+from sparkdl.train.checkpoint.warm_start import read_weights
+from sparkdl.versions import create_dataframe
 
 __all__ = [
     "JobOutcome",
@@ -106,7 +106,7 @@ def train(config: Config, spark: SparkSession | None, on_start: Callable[[Task],
     """
     data, output = config.data, config.output
     check_output(output)
-    rows, valid, test = sources(data, spark)
+    rows, valid, test = sources(data, spark, weights=config.model.weights)
     checkpoints = config.checkpoint.folder
     history: list[Callback] = [HistoryFile(output.history, files_at(output.history))] if output.history else []
     trackers = create_trackers(config.tracking)
@@ -145,7 +145,6 @@ def finish(config: Config, model: TrainedModel, test: Any) -> JobOutcome:
         TrainingError: If the model had to be saved to a fallback location.
     """
     output, checkpoints = config.output, config.checkpoint.folder
-    model = replace(model, data=replace(model.data, csv=_csv_options(config.data)))
     metrics = {f"train.{name}": value for name, value in _last_epoch(model).items() if not name.startswith("val_")}
     metrics |= {f"valid.{n.removeprefix('val_')}": v for n, v in _last_epoch(model).items() if n.startswith("val_")}
     if model.stop_reason == INTERRUPTED:  # the cluster may be gone, and the model is unfinished
@@ -176,42 +175,21 @@ def read(
     options: Mapping[str, Any] | None = None,
     schema: StructType | None = None,
 ) -> Any:
-    """The rows at path: a DataFrame, or without a session the path itself. schema: where the files do not have theirs.
+    """Open the data at `path` in the format `form`: as a DataFrame, or as `DataFiles` if `spark` is None.
 
-    Errors: DataError where there are none, ConfigError for a format that only Spark reads where there is no session.
+    An explicit `schema` replaces type detection and uses Spark's own parser.
     """
     if spark is None:
-        found = str(existing(path))
-        if form not in (None, "parquet", "csv") or (form == "csv" and not os.path.isdir(path) and ".csv" not in path):
-            raise ConfigError(
-                f'data.format = "{form}" is read by Spark. Without it data are Parquet, or CSV in files that end in '
-                ".csv. Remove training.master."
-            )
-        if options:
-            raise ConfigError(
-                f"data.options ({', '.join(options)}) are those of Spark's readers, and training.master leaves Spark "
-                "out. Remove one of the two."
-            )
-        return found
-    form = form or format_of(path)
-    if form == "csv":
-        options = {"header": True, "inferSchema": True, **(options or {})}
-    try:
-        return spark.read.format(form).options(**(options or {})).load(path, schema=schema)
-    except SPARK_ERRORS as e:
-        raise DataError(f"{path} cannot be read as {form}: {readable(e)}") from e
+        return DataFiles(path, form, options or {})
+    path = spark_path(path, spark)
+    if schema is None:
+        return read_files(spark, path, form, options)
+    return spark.read.load(path, form or format_of(path), schema, **{"header": True, **(options or {})})
 
 
 def format_of(path: str) -> str:
-    """The format of files whose reader is not told any."""
-    return "csv" if path.endswith((".csv", ".csv.gz")) else "parquet"
-
-
-def _csv_options(data: DataConfig) -> dict[str, Any]:
-    """What other files like those of the training need, too. Names with dots are a store's, such as its keys."""
-    if data.train is None or (data.format or format_of(data.train)) != "csv":
-        return {}
-    return {name: value for name, value in data.options.items() if "." not in name}
+    """Return the file format implied by the extension of `path`, defaulting to Parquet."""
+    return detect_format([path]) or "parquet"
 
 
 def _on_start(path: str | None, then: Callable[[Task], None] | None, task: Task) -> None:
@@ -221,30 +199,34 @@ def _on_start(path: str | None, then: Callable[[Task], None] | None, task: Task)
         then(task)
 
 
-def sources(data: DataConfig, spark: SparkSession | None) -> tuple[Any, Any, Any]:
-    """Open the training, validation and test data. Splits that are not configured are None."""
+def sources(data: DataConfig, spark: SparkSession | None, *, weights: str | None = None) -> tuple[Any, Any, Any]:
+    """Open the training, validation and test data. Splits that are not configured are None.
+
+    When fine-tuning the model at `weights`, text files are parsed with that model's column types.
+    """
     if data.synthetic is not None:
         table = _generate_rows(data.synthetic, data)
-        return (table if spark is None else spark.createDataFrame(table)), None, None
+        return (table if spark is None else create_dataframe(spark, table)), None, None
     if data.train is None:
         raise ConfigError("data.train is required. To train on the [lake] section, use `sparkdl retrain`.")
-    train, valid, test = (
-        None if path is None else _typed(read(spark, path, data.format, data.options), path, data)
-        for path in (data.train, data.valid, data.test)
-    )
+    info = None if weights is None or spark is None else _read_data_info(locate(weights))
+
+    def open_split(path: str | None, like: Any = None) -> Any:
+        if path is None or spark is None:
+            return path and DataFiles(path, data.format, data.options)
+        path, columns = spark_path(path, spark), data.spec.read_columns
+        return read_files(spark, path, data.format, data.options, spec=data.spec, info=info, like=like, columns=columns)
+
+    train = open_split(data.train)
+    valid, test = open_split(data.valid, train), open_split(data.test, train)
     if isinstance(test, DataFrame):
         packing_of(test, data.spec)  # report a missing test column before training
     return train, valid, test
 
 
-def _typed(rows: Any, path: str, data: DataConfig) -> Any:
-    """The rows of a CSV file that Spark reads, with numbers for text where only gaps have made it that."""
-    guessed = str(data.options.get("inferSchema", True)).lower() == "true"
-    if not isinstance(rows, DataFrame) or not guessed or (data.format or format_of(path)) != "csv":
-        return rows
-    spec = data.spec
-    meant = {*spec.text, *(name for name, kind in spec.columns.items() if isinstance(kind, Category))}
-    return with_numbers(rows, {*spec.read_columns} - meant, spec.missing)
+def _read_data_info(weights: str) -> DataInfo | None:
+    saved = read_weights(files_at(weights), weights)
+    return described(saved.data, saved.path) if saved.data else None
 
 
 def _generate_rows(rows: int, data: DataConfig) -> pa.Table:

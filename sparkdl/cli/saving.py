@@ -50,7 +50,7 @@ def check_model(task: Task, path: str) -> None:
     size = task.model.layout.size * np.dtype(task.training.dtype).itemsize
     if (room := files_at(path).room(path)) < size:
         raise ConfigError(
-            f"output.model: the model takes {size / 1e6:,.1f} MB, but {path} has room for {room / 1e6:,.1f} MB. "
+            f"output.model: the model takes {size / 1e6:,.1f} MB, but {path} has {room / 1e6:,.1f} MB free. "
             "Free disk space or choose another path."
         )
 

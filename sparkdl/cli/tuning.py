@@ -38,7 +38,7 @@ def run_tuning(config: Config, spark: SparkSession | None, on_trial: Callable[[T
     """
     data, model = config.data, config.model
     check_output(config.output)
-    rows, valid, test = sources(data, spark)
+    rows, valid, test = sources(data, spark, weights=config.model.weights)
     search = run_search(
         TrialSettings.of_config(config),
         config.tune,

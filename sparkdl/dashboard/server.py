@@ -78,7 +78,7 @@ class PageServer:
         server = await asyncio.start_server(self._handle_connection, sock=self._socket, limit=MAX_REQUEST)
         await server.serve_forever()
 
-    async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
         if len(self._open) >= MAX_CONNECTIONS:

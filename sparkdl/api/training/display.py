@@ -11,9 +11,9 @@ from typing_extensions import Self
 
 from sparkdl.dashboard.board import board
 from sparkdl.dashboard.collector import Collector
-from sparkdl.fields import listening_at
 from sparkdl.train import Callback, Progress, Training
 from sparkdl.train.callbacks.progress import in_notebook
+from sparkdl.train.config import parse_listen_address
 
 __all__ = ["FitDisplay"]
 
@@ -35,7 +35,7 @@ class FitDisplay:
     def __enter__(self) -> Self:
         self._stack.enter_context(self._progress)
         self._stack.enter_context(self.collector)
-        address = listening_at(self._setting)
+        address = parse_listen_address(self._setting)
         if address is not None:
             if board.is_open:
                 board.add(self.collector)

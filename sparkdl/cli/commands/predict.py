@@ -89,6 +89,7 @@ def _score_files(args: argparse.Namespace) -> str:
         args.keep,
         args.partition_by,
         args.overwrite,
+        single_file=inferred is not None and not args.partition_by,
     )
     output.check()
     model = sparkdl.load(args.model)

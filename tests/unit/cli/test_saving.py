@@ -102,9 +102,7 @@ def test_full_disk_is_detected_early_or_the_model_is_saved_elsewhere(
     rows: str, small_disk: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for output, checkpoint in (({"model": small_disk / "m"}, {}), ({}, {"folder": str(small_disk / "c")})):
-        with pytest.raises(
-            ConfigError, match=r"(the model|a checkpoint) takes .* MB, but .*disk/. has room for 1\.0 MB"
-        ):
+        with pytest.raises(ConfigError, match=r"(the model|a checkpoint) takes .* MB, but .*disk/. has 1\.0 MB free"):
             train(rows, output, hidden=[100_000], checkpoint=checkpoint)
 
     def fill(task: Task) -> None:
@@ -112,7 +110,7 @@ def test_full_disk_is_detected_early_or_the_model_is_saved_elsewhere(
             (small_disk / "full").write_bytes(bytes(2 << 20))
 
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    with pytest.raises(TrainingError, match=r"The model takes \d+ kB, but .*disk/.*\)\. It was saved to file:") as e:
+    with pytest.raises(TrainingError, match=r"the model needs \d+ kB, but .*disk/.*\)\. It was saved to file:") as e:
         train(rows, {"model": small_disk / "model"}, hidden=[2000], on_start=fill)
     assert sparkdl.load(str(e.value).rpartition(" ")[2].rstrip(".")).classes == (0, 1)
     assert {p.name for p in small_disk.iterdir()} == {"full", "c"}
