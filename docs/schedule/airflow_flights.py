@@ -1,7 +1,7 @@
-"""Airflow 3: train the model of flights every night on what the day before has brought.
+"""Airflow 3 DAG that retrains the flights model every night on the previous day's partition.
 
-PROJECT is the folder of this project, OPTIONS what else the job is to be told. A failed try is repeated and goes on
-where the last one stood. Exit code 3, for data that cannot be trained on yet, counts as skipped.
+PROJECT is the working directory and OPTIONS holds extra arguments. A retry resumes from the last checkpoint. Exit code
+3 (missing or invalid data) marks the task as skipped.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ with DAG(
     schedule="0 3 * * *",
     start_date=datetime(2013, 2, 1, tzinfo=UTC),
     catchup=False,
-    max_active_runs=1,  # nights go on from each other
+    max_active_runs=1,  # each run starts from the previous run's model
 ) as dag:
     BashOperator(
         task_id="retrain",
@@ -30,7 +30,7 @@ with DAG(
         retry_delay=timedelta(minutes=10),
     )
 
-if __name__ == "__main__":  # one night, here and now: python airflow_flights.py 2013-02-02
+if __name__ == "__main__":  # run once: python airflow_flights.py 2013-02-02
     import sys
 
     run = dag.test(logical_date=datetime.fromisoformat(sys.argv[1]).replace(tzinfo=UTC))

@@ -1,4 +1,4 @@
-# Kubernetes: one night at a time, three tries; the second and third go on where the one before stood.
+# Nightly retraining with local Spark in one pod. Up to two retries resume from the last checkpoint.
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -13,7 +13,7 @@ spec:
       backoffLimit: 2
       podFailurePolicy:
         rules:
-          - action: FailJob # wrong settings or data: trying again does not help
+          - action: FailJob # retrying cannot fix an invalid configuration or invalid data
             onExitCodes:
               containerName: retrain
               operator: In
@@ -23,12 +23,12 @@ spec:
           restartPolicy: Never
           containers:
             - name: retrain
-              image: registry.example.com/sparkdl:latest # Spark, this project in /opt/sparkdl, and its packages
+              image: registry.example.com/sparkdl:1 # the image from docs/clusters.md
               workingDir: /opt/sparkdl
               command: ["/bin/sh", "-c"]
               args:
                 - >-
-                  exec spark-submit jobs/retrain.py conf/retrain-flights.toml
+                  exec sparkdl retrain conf/retrain-flights.toml
                   --set registry.path=s3a://models/registry
                   --as-of $(date -d yesterday +%F)
               resources:
