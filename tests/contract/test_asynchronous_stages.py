@@ -194,14 +194,12 @@ def test_memory_estimate_includes_stashed_weights() -> None:
 
 
 def test_incompatible_options_are_rejected() -> None:
-    with pytest.raises(ValueError, match=r"never wait for the end of a minibatch; chunks = 2 .* Leave one of them out"):
+    with pytest.raises(ValueError, match=r"cannot combine asynchronous with chunks > 1"):
         ModelParallel(2, chunks=2, asynchronous=True)
-    with pytest.raises(ValueError, match=r"schedule = 'gpipe' arranges"):
+    with pytest.raises(ValueError, match=r"asynchronous with schedule=.gpipe"):
         ModelParallel(2, schedule="gpipe", asynchronous=True)
-    with pytest.raises(
-        ConfigError, match=r"training\.clip_norm needs the whole gradient at once, .* training.clip_value"
-    ):
+    with pytest.raises(ConfigError, match=r"asynchronous with gradient clipping by norm"):
         trained(ModelParallel(2, asynchronous=True), 1, training={"clip": Clip(norm=1.0)})
-    with pytest.raises(ConfigError, match=r'on_nonfinite = "skip" leaves out an update on all stages'):
+    with pytest.raises(ConfigError, match=r'asynchronous with on_nonfinite="skip"'):
         trained(ModelParallel(2, asynchronous=True), 1, training={"on_nonfinite": "skip"})
     assert trained(ModelParallel(2, asynchronous=True), 1, training={"clip": Clip(value=0.01)}).params.size

@@ -215,7 +215,7 @@ def test_history_records_rounds_and_traffic() -> None:
 
 @pytest.mark.parametrize("settings", [{"elastic": Elastic()}, {"compressor": TopK(0.1)}, {"optimizer_state": "keep"}])
 def test_driver_rounds_reject_worker_state(settings: dict[str, Any]) -> None:
-    with pytest.raises(ValueError, match="workers hold nothing"):
+    with pytest.raises(ValueError, match="workers keep no state"):
         ModelAveraging(**{"optimizer_state": "reset", "through": "driver"} | settings)
 
 

@@ -209,7 +209,7 @@ def test_malformed_messages_are_rejected(spoil: Any) -> None:
         message[:8] = np.array([-2]).view(np.uint8)
     else:
         message = spoil(message)
-    with pytest.raises(ValueError, match=r"a push of .* numbers"):
+    with pytest.raises(ValueError, match=r"factored push .* must contain"):
         factors.codecs[0].add_into(np.zeros_like(vec), message)
 
 

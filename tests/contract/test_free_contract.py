@@ -174,7 +174,7 @@ def test_asynchronous_gossip_reaches_consensus(period: int) -> None:
 
 
 def test_asynchronous_gossip_rejects_synchronous_options() -> None:
-    with pytest.raises(ValueError, match="asynchronous gossip has no push_sum"):
+    with pytest.raises(ValueError, match="asynchronous with push_sum"):
         Gossip(asynchronous=True, push_sum=True)
 
 

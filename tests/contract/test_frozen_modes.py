@@ -100,7 +100,7 @@ def test_new_head_trains_on_frozen_layers(tmp_path: Path) -> None:
 
 
 def test_mismatched_patterns_and_weights_are_rejected(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"model\.freeze: 'conv_9' matches no parameter. The layers .* conv2d_1"):
+    with pytest.raises(ConfigError, match=r"model\.freeze: 'conv_9' matches no parameter. Layers .* conv2d_1"):
         train(freeze=["conv_9"])
     with pytest.raises(ConfigError, match="nothing is left to train"):
         train(freeze=["*"])

@@ -87,7 +87,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "standardize": {"spec": {"standardize": True}},
     "text-labels": {"data": column("label", lambda n: [f"class {i % 3}" for i in range(n)])},
     "keys": {"data": column("k", lambda n: [i // 5 for i in range(n)]), "spec": {"key": ("k",)}},
-    "three-rows": {"rows": 3},
+    "three-rows": {"rows": 3, "classes": [0, 1, 2]},
     "one-worker": {"workers": 1},
     "five-workers": {"workers": 5},
     "batch-norm-dropout": {"net": nn.Sequential(BLOCK)},

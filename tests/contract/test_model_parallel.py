@@ -136,7 +136,7 @@ def test_named_cuts_define_the_stages(cuts: tuple[str, ...], alone: TrainedModel
 def test_training_options_match_data_parallelism(settings: dict[str, Any], strategy: ModelParallel) -> None:
     settings = {"table": blobs(90, weights=True)} | settings
     if strategy.tensor > 1 and isinstance(settings.get("optimizer"), LAMB):
-        with pytest.raises(ConfigError, match=r"LAMB looks at whole tensors, .* Take another, such as adam"):
+        with pytest.raises(ConfigError, match=r"tensor > 1 with a layer-wise optimizer"):
             train(strategy, 6, **settings)
         return
     assert_equal(train(strategy, 6, **settings), train(TreeAggregate(), 1, **settings))
@@ -194,7 +194,7 @@ def test_sharded_logits_equal_unsharded_logits(
     for metric in metrics:
         np.testing.assert_allclose(model.history[f"val_{metric.name}"], one.history[f"val_{metric.name}"], rtol=1e-11)
     task, size = strategy.peers[0][0].task, len(strategy.peers[0])
-    assert strategy._division(task, size).stage(grid[0] - 1).sliced == (len(metrics) < 2 or metrics[1] != LogLoss())
+    assert strategy._partition(task, size).stage(grid[0] - 1).sliced == (len(metrics) < 2 or metrics[1] != LogLoss())
 
 
 def test_split_patterns_select_layers() -> None:
@@ -341,9 +341,9 @@ def test_nonfinite_gradients_raise_or_are_skipped() -> None:
         (
             lambda: ModelParallel(2),
             5,
-            r"put each copy of the model on 2 workers, .* training\.workers = 5\. Take 4 or 6",
+            r"put each copy of the model on 2 workers, .* training\.workers = 5\. Use 4 or 6",
         ),
-        (lambda: ModelParallel(4), 2, r"training\.workers = 2\. Take 4 workers"),
+        (lambda: ModelParallel(4), 2, r"training\.workers = 2\. Use 4 workers"),
         (lambda: ModelParallel(10), 10, r"needs 10 layers or more, and this net has 9\. Lower it to 9 or less"),
         (lambda: ModelParallel(2, cuts=("dense_1",)), 2, r"'dense_1' is none\. There are dense_"),
         (
@@ -351,29 +351,29 @@ def test_nonfinite_gradients_raise_or_are_skipped() -> None:
             3,
             r"names 2 layers in their order, .* of 3 stages begin; got dense_4",
         ),
-        (lambda: ModelParallel(3, cuts=("dense_4", "dense_2")), 3, r"in their order"),
+        (lambda: ModelParallel(3, cuts=("dense_4", "dense_2")), 3, r"in network order"),
         (lambda: ModelParallel(2, memory_gb=1e-6), 2, r"a worker would need .* GB .* allows 1e-06\. Raise strategy"),
-        (lambda: ModelParallel(2, 2), 6, r"on 4 workers, which does not divide training\.workers = 6\. Take 4 or 8"),
+        (lambda: ModelParallel(2, 2), 6, r"on 4 workers, which does not divide training\.workers = 6\. Use 4 or 8"),
         (
             lambda: ModelParallel(1, 2, split=("tanh_*",)),
             2,
-            r"names tanh_1, a Tanh that cannot be split, .* Leave it out",
+            r"names tanh_1, a Tanh that cannot be split, .* Remove it",
         ),
-        (lambda: ModelParallel(1, 2, split=("lstm",)), 2, r"strategy\.split = \['lstm'\] names none"),
-        (lambda: ModelParallel(1, 10), 10, r"this net has none that matter\. Raise strategy\.pipeline"),
+        (lambda: ModelParallel(1, 2, split=("lstm",)), 2, r"strategy\.split = \['lstm'\] matches none"),
+        (lambda: ModelParallel(1, 10), 10, r"the network has no large one\. Raise strategy\.pipeline"),
         (
             lambda: ModelParallel("auto", memory_gb=1e-6),
             2,
-            r"may take 1e-06 GB, which is too little .* in however many stages\. Give workers more",
+            r"does not fit in 1e-06 GB per worker with any number of stages\. Give workers more",
         ),
-        (lambda: ModelParallel("auto", cuts=("dense_2",)), 2, r"so pipeline is 2\. Write that in place"),
+        (lambda: ModelParallel("auto", cuts=("dense_2",)), 2, r"cannot combine cuts with pipeline=.auto"),
         (
             lambda: ModelParallel("auto", memory_gb=7e-6),
             11,
-            r"for 11 workers of 7e-06 GB\. Take 4 workers, or a multiple",
+            r"for 11 workers of 7e-06 GB\. Use 4 workers, or a multiple",
         ),
         (lambda: ModelParallel("auto", chunks=5), 2, r"needs 10 layers or more, .* Lower strategy\.chunks to 4"),
-        (lambda: ModelParallel("auto", asynchronous=True), 2, r"clip_norm needs the whole gradient at once"),
+        (lambda: ModelParallel("auto", asynchronous=True), 2, r"asynchronous with gradient clipping by norm"),
         (lambda: ModelParallel("auto", 2), 3, r"on 2 workers, which does not divide training\.workers = 3"),
         (lambda: ModelParallel("most"), 3, r'pipeline must be an integer .*, or "auto"'),
         (lambda: ModelParallel(schedule="2f1b"), 2, "schedule must be one of 1f1b, gpipe; got '2f1b'"),
@@ -396,7 +396,7 @@ def test_auto_stage_count_respects_the_memory_limit(memory_gb: float, stages: in
 
 def test_threads_share_the_free_memory(monkeypatch: pytest.MonkeyPatch, alone: TrainedModel) -> None:
     """A small model goes where little is free."""
-    monkeypatch.setattr(choice, "free_bytes", lambda: 50 << 20)
+    monkeypatch.setattr(choice, "available_memory", lambda: 50 << 20)
     assert_equal(train(ModelParallel("auto"), 4), alone)
 
 
@@ -428,5 +428,5 @@ def test_the_number_of_workers_follows_from_the_slots() -> None:
 
 def test_non_sequential_network_is_rejected() -> None:
     graph = nn.Graph([nn.Node("a", "input", nn.Dense(3))], "a")
-    with pytest.raises(ConfigError, match=r"divides a Sequential between its layers, and this net is a Graph"):
+    with pytest.raises(ConfigError, match=r"does not support a network that is not a Sequential"):
         train(ModelParallel(2), 2, graph)

@@ -111,7 +111,7 @@ def test_a_longer_period_sends_less() -> None:
 def test_invalid_topology_is_rejected_before_launch() -> None:
     with pytest.raises(ConfigError, match=r"strategy\.topology.*push-sum"):
         train(blobs(40), Gossip(RandomOut()), 4)
-    with pytest.raises(ConfigError, match=r"needs neighbours that stay the same.*Set strategy.topology"):
+    with pytest.raises(ConfigError, match=r"compressor with a time-varying topology"):
         Gossip(OnePeerExponential(), compressor=TopK(0.1))
 
 

@@ -137,10 +137,10 @@ def test_a_callback_that_fails_ends_workers_that_wait() -> None:
 @pytest.mark.parametrize(
     ("settings", "text"),
     [
-        ({"consistency": "bulk"}, "consistency must be one of bsp, ssp, async; got 'bulk'"),
-        ({"window": 2}, 'window = 2: .* Set update_on = "workers"'),
-        ({"backup": 1}, 'backup = 1 goes with consistency = "bsp"'),
-        ({"damping": "half"}, "damping must be one of staleness, workers, none"),
+        ({"consistency": "bulk"}, "consistency must be one of 'bsp', 'ssp', 'async'"),
+        ({"window": 2}, 'window > 1 .* update_on="workers"'),
+        ({"backup": 1}, 'backup with a consistency other than "bsp"'),
+        ({"damping": "half"}, "damping must be one of 'staleness', 'workers', 'none'"),
     ],
 )
 def test_incompatible_options_are_rejected(settings: dict[str, Any], text: str) -> None:
@@ -149,9 +149,9 @@ def test_incompatible_options_are_rejected(settings: dict[str, Any], text: str) 
 
 
 def test_more_servers_than_workers_is_rejected() -> None:
-    with pytest.raises(ConfigError, match=r"strategy\.servers = 4, but there are 3 workers"):
+    with pytest.raises(ConfigError, match=r"strategy\.servers must not exceed the 3 workers; got 4"):
         train(blobs(48), ParameterServer(servers=4))
-    with pytest.raises(ConfigError, match=r"strategy\.replicate keeps a copy on another server"):
+    with pytest.raises(ConfigError, match=r"strategy\.replicate requires at least two servers"):
         train(blobs(48), ParameterServer(servers=1, replicate=True))
-    with pytest.raises(ConfigError, match=r"strategy\.backup = 3 of 3 workers leaves none"):
+    with pytest.raises(ConfigError, match=r"strategy\.backup must be less than the 3 workers"):
         train(blobs(48), ParameterServer("bsp", backup=3))

@@ -93,7 +93,7 @@ def test_backup_counts_groups() -> None:
     net = nn.Sequential((Naps(0.1), *mlp().layers))
     model = train(blobs(192), ParameterServer("bsp", backup=1, group=2), 4, net=net)
     assert model.history["step"] == [12, 24]
-    with pytest.raises(ConfigError, match=r"strategy\.backup = 2 of 2 groups of 2 workers leaves none"):
+    with pytest.raises(ConfigError, match=r"strategy\.backup must be less than the 2 groups of 2 workers"):
         train(blobs(48), ParameterServer("bsp", backup=2, group=2), 4)
 
 

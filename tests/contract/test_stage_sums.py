@@ -266,9 +266,9 @@ def test_all_ranks_skip_the_same_step(stages: int, slices: int, tmp_path: Path) 
 
 
 def test_incompatible_options_are_rejected(caplog: pytest.LogCaptureFixture) -> None:
-    with pytest.raises(ValueError, match=r"in one message after the pass, and bucket_mb = 4 in several .* Leave one"):
+    with pytest.raises(ValueError, match=r"bucket_mb with compressor"):
         ModelParallel(2, bucket_mb=4, compressor=TOP)
-    with pytest.raises(ConfigError, match=r"training\.workers = 2 .* are one replica\. Take 4 workers, or leave"):
+    with pytest.raises(ConfigError, match=r"2 workers .* are one replica\. Use 4 workers"):
         train(ModelParallel(2, compressor=TOP), 2)
     train(ModelParallel(2, compressor=TopK(1.0)), 6)
     assert "strategy.compressor: TopK(ratio=1.0" in caplog.text

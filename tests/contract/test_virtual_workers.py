@@ -138,7 +138,7 @@ def test_tuned_convolution_is_rejected() -> None:
     net = nn.Sequential(
         (nn.Reshape((4, 3, 2)), nn.Residual(nn.Conv2D(2, 3, algorithm="tuned")), nn.Flatten(), nn.Dense(3))
     )
-    with pytest.raises(ConfigError, match="fastest on its machine"):
+    with pytest.raises(ConfigError, match="not deterministic"):
         train(TreeAggregate(), 1, net, blobs(50, width=24))
 
 
@@ -163,19 +163,19 @@ def test_resume_with_another_worker_count_is_bitwise_identical(alone: TrainedMod
 
 
 @pytest.mark.parametrize(
-    ("strategy", "said"),
+    ("strategy", "message"),
     [
-        (Gossip(), "which Gossip cannot"),
-        (ModelAveraging(), "which ModelAveraging cannot"),
-        (ModelParallel(), "which ModelParallel cannot"),
-        (AllReduce(shard_optimizer=True, bucket_mb=1), r"strategy\.bucket_mb and strategy\.shard_optimizer"),
-        (AllReduce(sync_batch_norm=True), r"strategy\.sync_batch_norm"),
-        (AllReduce(compressor=Int8()), r"strategy\.compressor"),
+        (Gossip(), "Gossip does not support virtual_workers"),
+        (ModelAveraging(), "ModelAveraging does not support virtual_workers"),
+        (ModelParallel(), "ModelParallel does not support virtual_workers"),
+        (AllReduce(shard_optimizer=True, bucket_mb=1), "virtual_workers with bucket_mb"),
+        (AllReduce(sync_batch_norm=True), "virtual_workers with sync_batch_norm"),
+        (AllReduce(compressor=Int8()), "virtual_workers with compressor"),
     ],
     ids=["gossip", "averaging", "parallel", "slices", "statistics", "compressed"],
 )
-def test_incompatible_options_are_rejected(strategy: Strategy, said: str) -> None:
-    with pytest.raises(ConfigError, match=rf"training\.virtual_workers .*{said}"):
+def test_incompatible_options_are_rejected(strategy: Strategy, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         train(strategy, 2)
 
 

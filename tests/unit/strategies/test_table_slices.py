@@ -60,7 +60,7 @@ def test_foreign_rows_are_rejected(numbers: list[int]) -> None:
     with group("inproc", 2) as (client, server):
         asked = np.array(numbers)
         sent = [client.isend(1, TAG, each) for each in (Request(RequestKind.ROWS, nbytes=16).array(), asked)]
-        with pytest.raises(CommError, match="names rows that are not here, or not in order"):
+        with pytest.raises(CommError, match="out of range or unsorted"):
             TableServer(1, OnArrival(slice_of(0), 1), Uncompressed()).serve(server)
         assert len(sent) == 2
 
@@ -68,5 +68,5 @@ def test_foreign_rows_are_rejected(numbers: list[int]) -> None:
 def test_oversized_row_request_is_rejected() -> None:
     with group("inproc", 2) as (client, server):
         client.isend(1, TAG, Request(RequestKind.ROWS, nbytes=1 << 40).array())
-        with pytest.raises(CommError, match="names rows in 1099511627776 bytes"):
+        with pytest.raises(CommError, match="row index size of 1099511627776 bytes"):
             TableServer(1, OnArrival(slice_of(0), 1), Uncompressed()).serve(server)

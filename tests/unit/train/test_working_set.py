@@ -269,10 +269,10 @@ def test_shard_tables_requires_sparse_embeddings(caplog: pytest.LogCaptureFixtur
     table, spread = pa.table({"x": [0.0, 1.0] * 20, "y": [0, 1] * 20}), AllReduce(shard_tables=True)
     models = [sparkdl.fit(table, "mlp", DataSpec(("x",), "y"), strategy=s, workers=2) for s in (spread, AllReduce())]
     assert np.array_equal(models[0].params, models[1].params)
-    assert "shard_tables has nothing to spread" in caplog.text
-    with pytest.raises(ConfigError, match="LAMB looks at whole tensors"):
+    assert "shard_tables has no effect" in caplog.text
+    with pytest.raises(ConfigError, match="shard_tables with a layer-wise optimizer"):
         sparkdl.fit(table, "mlp", DataSpec(("x",), "y"), strategy=spread, workers=2, optimizer="lamb")
-    with pytest.raises(ValueError, match="Leave out shard_optimizer"):
+    with pytest.raises(ValueError, match="shard_optimizer with shard_tables"):
         AllReduce(shard_tables=True, shard_optimizer=True)
 
 
