@@ -1,142 +1,173 @@
-"""python -m sparkdl registry COMMAND: which versions of a model there are, how two differ, and which one serves."""
+"""The `sparkdl registry` command: list, inspect, compare and roll back model versions."""
 
 from __future__ import annotations
 
 import argparse
 import json
+import logging
+import os
 import posixpath
-import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
+from sparkdl._compat import upgrade_keys
+from sparkdl._text import format_table
 from sparkdl.cli.command import options, session
 from sparkdl.config import load
+from sparkdl.credentials import is_masked, redact
 from sparkdl.errors import ConfigError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.registry.mlflow import mirror
 from sparkdl.lake.registry.store import Registry, Version
+from sparkdl.storage.files import list_folder
+from sparkdl.storage.filesystems import OBJECT_SCHEMES, is_remote
 
 __all__ = ["add_registry_commands", "open_registry", "registry_text"]
 
-UNTOLD = ("began", "config", "parent", "published", "replaces", "seconds", "told")  # differ always, or are told apart
+log = logging.getLogger(__name__)
+
+# Metadata that `diff` omits, because it always differs or is shown separately.
+NOT_COMPARED = ("began", "config", "format_version", "parent", "published", "replaces", "seconds", "told")
 
 
 def add_registry_commands(commands: Any) -> argparse.ArgumentParser:
-    """Add `registry` and its commands to the subparsers of a program."""
-    told = (__doc__ or "").partition(": ")[2]
-    registry: argparse.ArgumentParser = commands.add_parser("registry", help="versions of a model", description=told)
-    kinds = registry.add_subparsers(metavar="COMMAND", required=True, dest="command")
-    for name, told in (
-        ("list", "all versions, and which one serves"),
-        ("show", "all that a version notes about itself, as JSON"),
-        ("diff", "how two versions differ in settings, data and figures"),
-        ("rollback", "put the version before the one in service, or another one, in service again"),
+    """Add the `registry` command and its subcommands to a parser's subparsers."""
+    summary = "List, inspect, compare and roll back model versions."
+    registry: argparse.ArgumentParser = commands.add_parser(
+        "registry", help="manage model versions", description=summary
+    )
+    subcommands = registry.add_subparsers(metavar="COMMAND", required=True, dest="command")
+    for name, summary in (
+        ("list", "list all versions and mark the one in production"),
+        ("show", "print a version's metadata as JSON"),
+        ("diff", "compare the configuration, data and metrics of two versions"),
+        ("rollback", "promote an earlier version back to production"),
     ):
-        command = kinds.add_parser(name, help=told, description=told.capitalize() + ".")
-        command.add_argument("registry", help="the folder registry.path/registry.name, or the TOML file that names it")
+        command = subcommands.add_parser(name, help=summary, description=f"{summary[0].upper()}{summary[1:]}.")
+        command.add_argument("registry", help="the model's registry folder or URL, or its TOML configuration file")
         if name == "show":
-            command.add_argument("version", nargs="?", help="that in service, if absent")
+            command.add_argument("version", nargs="?", help="version number (default: the production version)")
         if name == "diff":
-            command.add_argument("versions", nargs="*", metavar="VERSION", help="the parent and what serves, if absent")
+            command.add_argument("versions", nargs="*", metavar="VERSION", help="default: production and its parent")
         if name == "rollback":
-            command.add_argument("--to", metavar="VERSION", help="the parent of the one in service, if absent")
-            command.add_argument("--reason", default="rolled back", help="is kept with the record of what served")
+            command.add_argument("--to", metavar="VERSION", help="default: the production version's parent")
+            command.add_argument("--reason", default="rolled back", help="text for the promotion log")
         options(command)
     return registry
 
 
 def registry_text(args: argparse.Namespace) -> str:
-    """Does what the command asks for, and returns what it has to say."""
+    """Run a `registry` subcommand and return its output."""
     registry = open_registry(args.registry)
     if args.command == "list":
-        return "\n".join(_listed(registry))
+        return _format_versions(registry)
     if args.command == "rollback":
         version = registry.rollback(args.to, args.reason)
-        if uri := (version.about.get("config") or {}).get("registry", {}).get("mlflow"):
-            mirror(registry, uri)
-        return f"version {version.name}, as of {version.about.get('as_of')}, is in service"
+        _sync_mlflow(registry, version, args.registry)
+        return f"version {version.name}, as of {version.about.get('as_of')}, is now in production"
     if args.command == "show":
-        return json.dumps(_named(registry, args.version).about, indent=1)
+        return json.dumps(redact(_get_version(registry, args.version).about), indent=1)
     if len(args.versions) not in (0, 2):
-        raise ConfigError("diff takes two versions, or none for the one in service and its parent.")
-    new = _named(registry, args.versions[1] if args.versions else None)
+        raise ConfigError("diff takes two versions, or none to compare the production version with its parent.")
+    new = _get_version(registry, args.versions[1] if args.versions else None)
     if not args.versions and new.parent is None:
-        raise ConfigError(f"version {new.name} has no parent. Name two versions.")
+        raise ConfigError(f"version {new.name} has no parent. Specify two versions to compare.")
     old = registry.version(args.versions[0] if args.versions else str(new.parent))
-    return "\n".join(_differences(registry, old, new))
+    return "\n".join(_diff_versions(registry, old, new))
 
 
 def open_registry(place: str) -> Registry:
-    """The registry in a folder, on any store that Spark reaches, or the one that a configuration names.
+    """Open the registry at a path or URL, or the one that a TOML configuration names.
 
-    Errors: ConfigError where there is none.
+    Raises:
+        ConfigError: If the registry has no versions.
     """
     if place.endswith(".toml"):
         config = load(place)
         if config.registry is None:
-            raise ConfigError(f"{place} has no section [registry].")
+            raise ConfigError(f"{place} has no [registry] section. Pass the registry's folder instead.")
         place = posixpath.join(config.registry.path, config.registry.name)
-    if re.match(r"(?!file:)[\w+.-]+://", place):
+    if _needs_spark(place):
         session("sparkdl registry")
     registry = Registry.at(*posixpath.split(place.rstrip("/")))
     if registry.latest() is None:
         files = registry.files
-        inside = files.listdir(place) if files.exists(place) else []
-        near = [entry for entry in inside if files.exists(posixpath.join(place, entry, "versions"))]
-        hint = f" Did you mean {posixpath.join(place, near[0])}?" if near else ""
-        raise ConfigError(f"there are no versions in {place}.{hint}")
+        entries = list_folder(files, place)
+        candidates = [entry for entry in entries if files.exists(posixpath.join(place, entry, "versions"))]
+        hint = f" Did you mean {posixpath.join(place, candidates[0])}?" if candidates else ""
+        raise ConfigError(f"No model versions found in {place}.{hint}")
     return registry
 
 
-def _named(registry: Registry, name: str | None) -> Version:
+def _needs_spark(path: str) -> bool:
+    """Return whether a URL needs Hadoop: for its connector, or for credentials in a site's Spark configuration."""
+    has_site_config = bool(os.environ.keys() & {"SPARK_HOME", "SPARK_CONF_DIR", "HADOOP_CONF_DIR"})
+    return is_remote(path) and (has_site_config or path.partition(":")[0] not in OBJECT_SCHEMES)
+
+
+def _sync_mlflow(registry: Registry, version: Version, argument: str) -> None:
+    """Move MLflow's champion alias after a rollback, if the registry is mirrored there."""
+    configured = load(argument).registry if argument.endswith(".toml") else None
+    uri = (configured and configured.mlflow) or (version.about.get("config") or {}).get("registry", {}).get("mlflow")
+    if is_masked(uri):
+        log.warning(
+            "MLflow was not updated, because the registry does not store the password of %s. Run: sparkdl registry "
+            "rollback CONFIG.toml --to %s",
+            uri,
+            version.name,
+        )
+    elif uri:
+        mirror(registry, uri)
+
+
+def _get_version(registry: Registry, name: str | None) -> Version:
     if name is not None:
         return registry.version(name)
     if (current := registry.current()) is None:
-        raise ConfigError(f"{registry.root} has no version in service. Name one.")
+        raise ConfigError(f"{registry.root} has no production version. Specify a version number.")
     return current
 
 
-def _listed(registry: Registry) -> Iterator[str]:
-    """A table of the versions, the newest last."""
+def _format_versions(registry: Registry) -> str:
+    """Format the versions as a table, oldest first."""
     current = registry.current()
-    served = {promotion.version: promotion.when for promotion in registry.promotions()}
-    rows = [("version", "as of", "parent", "metric", "")]
+    promoted_at = {promotion.version: promotion.when for promotion in registry.promotions()}
+    rows = [("version", "as of", "parent", "metric", "status")]
     for version in registry.versions():
-        found = version.about.get("evaluation") or {}
-        figure = f"{found['metric']} {found['score']['challenger']:.4g}" if found else ""
-        state = f"served from {served[version.name]}" if version.name in served else "never served"
+        evaluation = version.about.get("evaluation") or {}
+        metric = f"{evaluation['metric']} {evaluation['score']['challenger']:.4g}" if evaluation else ""
+        state = f"promoted {promoted_at[version.name]}" if version.name in promoted_at else "never promoted"
         if current is not None and version.name == current.name:
-            state = f"in service since {served[version.name]}"
-        rows.append((version.name, str(version.about.get("as_of", "")), version.parent or "", figure, state))
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for row in rows:
-        yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
+            state = f"in production since {promoted_at[version.name]}"
+        rows.append((version.name, str(version.about.get("as_of", "")), version.parent or "", metric, state))
+    return format_table(rows, align="<")
 
 
-def _differences(registry: Registry, old: Version, new: Version) -> Iterator[str]:
-    """Lines that tell what two versions do not have in common."""
+def _diff_versions(registry: Registry, old: Version, new: Version) -> Iterator[str]:
+    """Yield one line for each difference between two versions."""
     yield f"{old.name} -> {new.name}"
     before, after = (Manifest.from_json(registry.note(version, "manifest.json")) for version in (old, new))
-    yield str(after.against(before))
-    told = ({"night": _without(v.about, UNTOLD)} for v in (old, new))  # apart: some are called as settings are
-    a, b = (dict([*_flat("", v.about["config"]), *_flat("", t)]) for v, t in zip((old, new), told, strict=True))
+    yield str(after.diff(before))
+    a, b = map(_flatten_metadata, (old, new))
     for key in dict.fromkeys([*a, *b]):
         if a.get(key) != b.get(key):
-            yield f"{key}: {_text(a.get(key))} -> {_text(b.get(key))}"
+            yield f"{key}: {_format_value(a.get(key))} -> {_format_value(b.get(key))}"
 
 
-def _without(table: Mapping[str, Any], keys: Collection[str]) -> dict[str, Any]:
-    return {key: value for key, value in table.items() if key not in keys}
+def _flatten_metadata(version: Version) -> dict[str, Any]:
+    about = redact(version.about)
+    results = {key: value for key, value in about.items() if key not in NOT_COMPARED}
+    return dict([*_flatten("", upgrade_keys(about["config"], warn=False)), *_flatten("run", results)])
 
 
-def _flat(key: str, value: Any) -> Iterator[tuple[str, Any]]:
-    """Entries of nested tables by their keys, joined by dots."""
+def _flatten(key: str, value: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the leaves of nested mappings with dotted keys."""
     if isinstance(value, Mapping) and value:
         for name, item in value.items():
-            yield from _flat(f"{key}.{name}".removeprefix("."), item)
+            yield from _flatten(f"{key}.{name}".removeprefix("."), item)
     else:
         yield key, value
 
 
-def _text(value: Any) -> str:
+def _format_value(value: Any) -> str:
     return f"{value:.4g}" if isinstance(value, float) else "absent" if value is None else json.dumps(value)

@@ -1,4 +1,4 @@
-"""The sections of a configuration that say how a model is trained again, night after night, on what a lake holds."""
+"""Configuration sections for scheduled retraining on a data lake."""
 
 from __future__ import annotations
 
@@ -25,14 +25,21 @@ PartitionType = Literal["date", "timestamp", "int", "string"]
 
 @dataclass(frozen=True)
 class LakeConfig:
-    """[lake]: the table whose rows are ordered into partitions, one a night as a rule, by the column `partition`.
+    """The `[lake]` section: the partitioned data that retraining reads.
 
-    `path` is a folder with a subfolder `partition=VALUE` for each value, or with `format` "delta" or "iceberg" such a
-    table; `table` is one that the Spark session knows, or with "iceberg" one of the catalog that `options` describe.
-    `sql` selects from whatever the session knows, and from `{lake}`, the rows of `path` or `table` where one is given;
-    `:start` and `:end` stand for `since` and the night's own value. `type` is that of the partition values, which are
-    compared as such: 6 and 06 are one integer. Partitions before `since` are never looked at. `options` are the
-    reader's.
+    Args:
+        partition: Column that orders the data into partitions, typically one per day.
+        path: Folder with `partition=VALUE` subfolders, or the location of a Delta or Iceberg table.
+        table: Table in the Spark catalog or, with `format="iceberg"`, in the catalog that `options` define.
+        sql: Query that computes features and labels. `{lake}` stands for `path` or `table`, `:start` for `since`, and
+            `:end` for the run's `as_of` value.
+        format: "delta", "iceberg", or a file format that Spark reads.
+        options: Options for the file reader, deltalake or pyiceberg. Credentials among them are never stored.
+        type: Type of the partition values, which determines how they are compared.
+        since: First partition to consider. Earlier ones are never read.
+
+    Raises:
+        ValueError: If `path`, `table`, `sql` and `format` do not describe exactly one source.
     """
 
     partition: str
@@ -40,34 +47,37 @@ class LakeConfig:
     table: str | None = None
     sql: str | None = None
     format: str = "parquet"
-    options: Mapping[str, bool | int | float | str] = field(default_factory=dict)
+    options: Mapping[str, bool | int | float | str] = field(default_factory=dict, repr=False)
     type: PartitionType = "date"
     since: str | None = None
 
     def __post_init__(self) -> None:
         if self.path is not None and self.table is not None:
-            raise InvalidValueError("path and lake.table exclude each other. Keep one.")
+            raise InvalidValueError("path and lake.table cannot both be set. Remove one of them.")
         if self.path is None and self.table is None and self.sql is None:
-            raise InvalidValueError("path is required: a path. Or give lake.table or lake.sql.")
+            raise InvalidValueError("path is required unless lake.table or lake.sql is set.")
         if self.sql is not None and ("{lake}" in self.sql) != (self.path is not None or self.table is not None):
             raise InvalidValueError(
-                "sql selects from {lake} if lake.path or lake.table says what that is, and only then."
+                "sql must contain {lake} if lake.path or lake.table is set, and must not otherwise."
             )
         if (self.format == "delta" and self.path is None) or (
             self.format == "iceberg" and not (self.path or self.table)
         ):
             raise InvalidValueError(
-                f'path is required with lake.format = "{self.format}". Or name the table without a format.'
+                f'path is required with lake.format = "{self.format}". For a Spark table, remove lake.format.'
             )
 
 
 @dataclass(frozen=True)
 class WindowConfig:
-    """[window]: what a night trains on, beside the partitions that no version has seen as they are now.
+    """The `[window]` section: older data to train on in addition to new and changed partitions.
 
-    These are the latest `lookback` partitions before them once more, and of all older ones a share `replay` of the
-    rows, other ones each night, against forgetting. The first version is trained on the latest `first` partitions, and
-    on all of them with 0; what is older than these is left alone later, too.
+    Args:
+        lookback: Number of recent partitions to train on again in full.
+        replay: Fraction of the rows of all older partitions to train on again, to limit forgetting. Each run draws a
+            different sample.
+        first: Number of recent partitions that the first version trains on, or 0 for all. Later runs also ignore
+            anything older.
     """
 
     lookback: int = field(default=0, metadata=NATURAL)
@@ -77,7 +87,15 @@ class WindowConfig:
 
 @dataclass(frozen=True)
 class Limits:
-    """From where on a figure is told of in a warning, and from where on it stops the night; None for never."""
+    """Thresholds for one data check.
+
+    Args:
+        warn: Values above this add a warning to the run record. None disables the warning.
+        stop: Values above this stop the run before training. None never stops it.
+
+    Raises:
+        ValueError: If `stop` is below `warn`.
+    """
 
     warn: float | None = None
     stop: float | None = None
@@ -89,16 +107,20 @@ class Limits:
 
 @dataclass(frozen=True)
 class ChecksConfig:
-    """[checks]: what the new partitions are held against before they are trained on. Each key has `warn` and `stop`.
+    """The `[checks]` section: data quality and drift checks on new partitions.
 
-    min_rows: fewer rows of all new partitions together stop the night.
-    rows: how many times more, or fewer, rows a partition has than the median one.
-    duplicates: share of rows that are exact copies of others in the same partition.
-    nulls: by how much a column's share of nulls has risen since the version in service was trained.
-    outside: share of a column's numbers outside its range, `ranges` or else what that version was trained on.
-    unseen: share of rows whose category that version has not seen.
-    drift: population stability index of a feature against that version's rows, where it is higher than in any recent
-      night; label_drift: of the label.
+    The reference for comparisons is the training data of the production version.
+
+    Args:
+        min_rows: Minimum total number of new rows. Fewer stop the run.
+        rows: Limits on the factor by which a partition's row count differs from the median.
+        duplicates: Limits on the fraction of rows that duplicate another row in their partition.
+        nulls: Limits on the increase in a column's fraction of missing values.
+        outside: Limits on the fraction of a column's values outside its expected range.
+        unseen: Limits on the fraction of rows with an unseen category.
+        drift: Limits on a feature's population stability index, applied if it is higher than in all recent runs.
+        label_drift: Like `drift`, for the label.
+        ranges: Expected (minimum, maximum) by column. Defaults to the range seen in training.
     """
 
     min_rows: int = field(default=1, metadata=COUNT)
@@ -114,48 +136,56 @@ class ChecksConfig:
 
 @dataclass(frozen=True)
 class EvaluationConfig:
-    """[evaluation]: on which rows, and by which figure, a new version is held against the one in service.
+    """The `[evaluation]` section: the rules for promoting a new version to production.
 
-    Both are judged on the latest `holdout` partitions, which neither was trained on; a later night trains on them. Of
-    the rows of every partition, a `share` that their hash chooses is never trained on: those of older partitions show
-    what a new version has forgotten. With `holdout` 0 versions are judged on that share of the new partitions.
+    Args:
+        holdout: Number of latest partitions to evaluate both versions on. A later run trains on them. With 0, the
+            held-out rows of the new partitions are used.
+        holdout_fraction: Fraction of each partition's rows, chosen by hash, that is never trained on.
+        metric: Metric to compare. Defaults to log loss for classification and mean squared error for regression.
+        margin: How much worse the new version's metric may be.
+        confidence: Required bootstrap probability that the new version is within `margin` or better.
+        slices: Columns whose values divide the evaluation rows into slices.
+        floor: Worst acceptable metric on any slice, unless the production version is no better there.
+        min_slice_rows: Slices with fewer rows are exempt from `floor`.
+        forgetting: How much worse the metric may be on held-out rows of older partitions. None sets no limit.
 
-    metric: log loss for classes and the mean squared error for values, where none is named. The new version takes the
-    place of the other if it is not worse by more than `margin`, with a probability of at least `certainty` (0.5: more
-    likely than not; 0.95: almost surely; 0.05: unless it is almost surely worse).
-    floor: what no part of the rows may fall below, of those that have one value in one of the columns `slices` and are
-    at least `least`; for an error, what none may rise above. forgetting: by how much the metric may worsen on the rows
-    of older partitions; None for however much.
+    Raises:
+        ValueError: If `holdout` and `holdout_fraction` are both 0.
     """
 
     holdout: int = field(default=1, metadata=NATURAL)
-    share: float = field(default=0.05, metadata=FRACTION)
+    holdout_fraction: float = field(default=0.05, metadata=FRACTION)
     metric: Metric | None = None
     margin: float = field(default=0.0, metadata=NON_NEGATIVE)
-    certainty: float = field(default=0.5, metadata=OPEN_UNIT)
+    confidence: float = field(default=0.5, metadata=OPEN_UNIT)
     slices: tuple[str, ...] = ()
     floor: float | None = None
-    least: int = field(default=100, metadata=COUNT)
+    min_slice_rows: int = field(default=100, metadata=COUNT)
     forgetting: Annotated[float, NON_NEGATIVE["within"]] | None = None
 
     def __post_init__(self) -> None:
-        if not self.holdout and not self.share:
+        if not self.holdout and not self.holdout_fraction:
             raise InvalidValueError(
-                "holdout and evaluation.share must not both be 0: there would be no rows to judge on."
+                "holdout and evaluation.holdout_fraction must not both be 0, which leaves no rows to evaluate on."
             )
 
 
 @dataclass(frozen=True)
 class RegistryConfig:
-    """[registry]: the folder of all versions, on any file system, and the model's name in it; the last `keep` stay.
+    """The `[registry]` section: where model versions are stored.
 
-    optimizer_state: whether versions keep what their optimizer remembers, from which the next night goes on; with Adam
-    that makes them three times as large. Otherwise it starts anew.
-    mlflow: address of a tracking server or database, in whose registry the version in service is called "champion".
+    Args:
+        path: Root folder, on a local disk, HDFS or an object store.
+        name: Model name, used as the subfolder.
+        keep: Number of recent versions to keep, in addition to the production version and its parent.
+        optimizer_state: Whether to store the optimizer state and continue from it in the next run. With Adam this
+            triples the size of a version.
+        mlflow: MLflow tracking URI. If set, the production version is registered there with the alias "champion".
     """
 
     path: Annotated[str, PATH]
     name: str
     keep: int = field(default=30, metadata=COUNT)
     optimizer_state: bool = False
-    mlflow: str | None = None
+    mlflow: str | None = field(default=None, repr=False)

@@ -1,4 +1,4 @@
-"""Training on a data lake, night after night: what is new there, whether it is sound, and which version serves."""
+"""Scheduled retraining on a data lake: change detection, data checks, a model registry and batch scoring."""
 
 from typing import TYPE_CHECKING
 
@@ -7,13 +7,13 @@ from sparkdl.lazy import on_first_use
 if TYPE_CHECKING:
     from sparkdl.lake.api import retrain, retrain_range
     from sparkdl.lake.registry.store import Promotion, Registry, Version
-    from sparkdl.lake.run.runner import Night
+    from sparkdl.lake.run.runner import RetrainResult
     from sparkdl.lake.serving import ServedModel, score_partition
 
 __all__ = [
-    "Night",
     "Promotion",
     "Registry",
+    "RetrainResult",
     "ServedModel",
     "Version",
     "retrain",
@@ -21,11 +21,11 @@ __all__ = [
     "score_partition",
 ]
 
-# The checks of new rows run on the executors, and need nothing of what trains and serves.
+# Imports are lazy because executors need only the readers and data checks.
 __getattr__ = on_first_use(
     __name__,
     {
-        "Night": "sparkdl.lake.run.runner",
+        "RetrainResult": "sparkdl.lake.run.runner",
         "Promotion": "sparkdl.lake.registry.store",
         "Registry": "sparkdl.lake.registry.store",
         "ServedModel": "sparkdl.lake.serving",

@@ -1,7 +1,8 @@
-"""Retraining as users call it: one night, or all nights of a time that has passed."""
+"""Entry points for retraining: a single run, or a backfill over a range of partitions."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 
 from pyspark.sql import SparkSession
@@ -9,76 +10,121 @@ from pyspark.sql import SparkSession
 from sparkdl.config import Config, load
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.partitions.dataset import LakeTable
-from sparkdl.lake.partitions.values import canonical, typed
+from sparkdl.lake.partitions.values import normalize_value, parse_value
 from sparkdl.lake.registry.store import Registry
-from sparkdl.lake.run.runner import Night, NightRun
+from sparkdl.lake.run.runner import RetrainResult, RetrainRun
 
 __all__ = ["retrain", "retrain_range"]
 
 
 def retrain(
-    config: Config | str,
+    config: Config | str | os.PathLike[str],
     as_of: str,
     *,
     spark: SparkSession | None = None,
     dry_run: bool = False,
     force: bool = False,
-    anew: bool = False,
-) -> Night:
-    """Train the version in service on what is new in the lake, and put the result in its place if it is good enough.
+    from_scratch: bool = False,
+) -> RetrainResult:
+    """Fine-tune the production version on the lake's new partitions, and promote the result if it passes.
 
-    config: a configuration with the sections [lake] and [registry], or its file. as_of: the last partition that is
-      seen; later ones do not exist for this night. A night that was done before is not repeated, and says so.
-    spark: the active session, or one on this machine, if None.
-    dry_run: only say what would be trained on, and what the checks find; nothing is written.
-    force: repeat a night that was done before, from the version that it went on from.
-    anew: start without the weights of the version in service, which other features or another network ask for.
+    A failed run leaves the registry unchanged, apart from its run record.
 
-    Errors: DataError where nothing is new or a check stops the night, ConfigError, TrainingError. The registry is then
-    as it was, but for a record of the run.
+    Args:
+        config: Configuration with `[lake]` and `[registry]` sections, or the path of its TOML file.
+        as_of: Last partition to consider, such as "2013-02-01". If a run for this value has already completed, its
+            result is returned.
+        spark: Session to use. Defaults to the active session or a new local one.
+        dry_run: Only plan the run and check the data. Nothing is trained or written.
+        force: Repeat a completed run, starting from the same parent version.
+        from_scratch: Initialize new weights. This is required after changing the features or the network.
+
+    Returns:
+        The promotion decision and the run record.
+
+    Raises:
+        DataError: If there is no new data, the data is unreadable, or a data check stops the run.
+        ConfigError: If the configuration is invalid or another run holds the registry's lock.
+        TrainingError: If training fails.
+
+    Example:
+        >>> import pyarrow as pa, pyarrow.parquet as pq
+        >>> from sparkdl.config import from_dict
+        >>> rows = pa.table({"x": range(60), "y": [0] * 30 + [1] * 30, "day": [1, 2, 3] * 20})
+        >>> pq.write_to_dataset(rows, "lake", partition_cols=["day"])
+        >>> sections = {
+        ...     "data": {"features": ["x"], "label": "y"},
+        ...     "lake": {"path": "lake", "partition": "day", "type": "int"},
+        ...     "training": {"epochs": 1, "workers": 1},
+        ...     "registry": {"path": "registry", "name": "demo"},
+        ... }
+        >>> retrain(from_dict(sections, folder=os.getcwd()), "3", spark=spark).decision
+        'promoted'
     """
-    config = load(config) if isinstance(config, str) else config
+    config = config if isinstance(config, Config) else load(os.fspath(config))
     if config.lake is None or config.registry is None:
         missing = "lake" if config.lake is None else "registry"
-        raise ConfigError(f"retraining needs the section [{missing}]; docs/retraining.md shows one.")
+        raise ConfigError(f"Retraining requires a [{missing}] section in the configuration. See docs/retraining.md.")
     for key, value in (("output.model", config.output.model), ("checkpoint.folder", config.checkpoint.folder)):
         if value is not None:
-            raise ConfigError(f"{key}: versions and checkpoints of a night lie in the registry. Leave it out.")
+            raise ConfigError(f"Remove {key}: retraining stores its models and checkpoints in the registry.")
     spark = spark or SparkSession.builder.getOrCreate()
-    night = _night(as_of, config, "the night")
+    partition = _parse_argument(as_of, config, "as_of")
     registry = Registry.at(config.registry.path, config.registry.name)
     with LakeTable(config, spark) as lake:
-        run = NightRun(config, registry, lake, night, force, anew)
+        run = RetrainRun(config, registry, lake, partition, force, from_scratch)
         return run.plan() if dry_run else run.run()
 
 
 def retrain_range(
-    config: Config, first: str, last: str, *, spark: SparkSession | None = None, force: bool = False
-) -> Iterator[Night | DataError]:
-    """The nights of all partitions from `first` to `last`, in order, each as it would have been then.
+    config: Config | str | os.PathLike[str],
+    first: str,
+    last: str,
+    *,
+    spark: SparkSession | None = None,
+    force: bool = False,
+) -> Iterator[RetrainResult | DataError]:
+    """Backfill: call `retrain` for each partition in a range, in order.
 
-    A night that the data stop yields its error, and the next one follows, as on a schedule. Errors: as `retrain`.
+    Args:
+        config: Configuration with `[lake]` and `[registry]` sections, or the path of its TOML file.
+        first: First partition value.
+        last: Last partition value, inclusive.
+        spark: Session to use. Defaults to the active session or a new local one.
+        force: Repeat runs that have already completed.
+
+    Yields:
+        Each run's result, or the DataError that stopped it. Later runs continue after a DataError.
+
+    Raises:
+        DataError: If the range contains no partition.
+        ConfigError: If the configuration is invalid or another run holds the registry's lock.
+        TrainingError: If training fails.
     """
+    config = config if isinstance(config, Config) else load(os.fspath(config))
     if config.lake is None:
-        raise ConfigError("retraining needs the section [lake]; docs/retraining.md shows one.")
+        raise ConfigError("Retraining requires a [lake] section in the configuration. See docs/retraining.md.")
     spark, kind = spark or SparkSession.builder.getOrCreate(), config.lake.type
-    start, end = typed(_night(first, config, "the first night"), kind), _night(last, config, "the last night")
+    start, end = (
+        parse_value(_parse_argument(first, config, "the first partition"), kind),
+        _parse_argument(last, config, "the last partition"),
+    )
     with LakeTable(config, spark) as lake:
         seen = lake.manifest(end)
-    nights = [value for value in seen.values if typed(value, kind) >= start]  # type: ignore[operator]
-    if not nights:
-        raise DataError(f"the lake holds no partition from {first} to {last}. Check both, and lake.path.")
-    for value in nights:
+    partitions = [value for value in seen.values if parse_value(value, kind) >= start]  # type: ignore[operator]
+    if not partitions:
+        raise DataError(f"The lake has no partitions from {first} to {last}. Check the range and lake.path.")
+    for value in partitions:
         try:
             yield retrain(config, value, spark=spark, force=force)
         except DataError as e:
             yield e
 
 
-def _night(text: str, config: Config, what: str) -> str:
-    """The partition that is named, as records have it. Errors: ConfigError."""
+def _parse_argument(text: str, config: Config, what: str) -> str:
+    """Normalize a partition value given by the caller, raising ConfigError if it is invalid."""
     assert config.lake is not None
     try:
-        return canonical(text, config.lake.type, what)
-    except DataError as e:  # of a partition in the lake it would be one
+        return normalize_value(str(text), config.lake.type, what)
+    except DataError as e:  # here the argument is at fault, not the data
         raise ConfigError(str(e)) from None

@@ -1,38 +1,69 @@
-"""Scored rows in a Delta table: Spark writes the files, and one commit puts them in the place of the old ones."""
+"""Transactional replacement of one partition of a Delta table."""
 
 from __future__ import annotations
 
+import itertools
 import json
-import posixpath
-import re
+import os
 import time
 import uuid
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
 from hashlib import blake2b
 from typing import Any
 
-from pyspark.sql import DataFrame
+import pyarrow as pa
+import pyarrow.parquet as pq
+from pyarrow import fs
+from pyspark.errors import AnalysisException
+from pyspark.sql import DataFrame, Row
+from pyspark.sql import functions as F
+from pyspark.sql.types import StructField
 
-from sparkdl.api._filesystem import files_at
 from sparkdl.backends.spark.errors import readable_errors
+from sparkdl.credentials import redact
 from sparkdl.data.spark.columns import named_column
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.storage.files import Files
+from sparkdl.lake.sources.delta import READER_FEATURES, import_deltalake
+from sparkdl.lake.sources.snapshots import translate_errors
+from sparkdl.storage.files import to_local_path
+from sparkdl.storage.filesystems import is_remote
 
 __all__ = ["DeltaOutput"]
+
+Field = dict[str, Any]  # a column in Delta's JSON schema, which is also Spark's
+
+FOLDER_PREFIX = "scored-"
+CONSTRAINT_PREFIX = "delta.constraints."
+# Each is enforced here, needs no action when whole files are replaced, or is rejected if a column uses it.
+WRITER_FEATURES = READER_FEATURES | {
+    "appendOnly",
+    "invariants",
+    "checkConstraints",
+    "changeDataFeed",
+    "generatedColumns",
+}
+UNSUPPORTED_COLUMNS = {
+    "delta.columnMapping.physicalName": "columnMapping",
+    "delta.generationExpression": "generatedColumns",
+    "delta.identity.start": "identityColumns",
+    "__CHAR_VARCHAR_TYPE_STRING": "CHAR and VARCHAR lengths",
+}
 
 
 @dataclass(frozen=True)
 class DeltaOutput:
-    """One partition of a Delta table, which readers see as it was or as it will be.
+    """Writer for one partition of a Delta table. Executors write the files, and the driver commits them at once.
 
-    path: of the table, made if there is none. column, value: the partition. writer: who writes there, and source: what
-    the rows are made of. The table's log keeps both as an application's transaction, so that the same rows are not
-    written twice. options: of `deltalake`, such as a store's credentials.
-
-    Errors: ConfigError without the package deltalake, or where the path holds something else; DataError where the
-    columns do not fit the table's.
+    Attributes:
+        path: Location of the table, which is created if necessary.
+        column: Partition column.
+        value: Partition value.
+        writer: Name of the writing application.
+        source: Identifies the model and input data. It is logged with `writer` to make repeated writes idempotent.
+        options: Storage options for deltalake, such as credentials.
     """
 
     path: str
@@ -40,133 +71,182 @@ class DeltaOutput:
     value: str
     writer: str
     source: str
-    options: Mapping[str, str] = field(default_factory=dict)
+    options: Mapping[str, str] = field(default_factory=dict, repr=False)
 
-    def holds(self) -> bool:
-        """Whether the partition has these rows already."""
-        table = self._table()
-        if table is None or table.transaction_version(self._application) != self._number:
-            return False
-        return bool(table.file_uris(file_pruning_predicate=self._here))
+    def is_up_to_date(self) -> bool:
+        """Return whether the partition was already written from the same `source`."""
+        with translate_errors(f"Cannot open {self.path}"):
+            table = self._open_table()
+            if table is None or table.transaction_version(self._app_id) != self._app_version:
+                return False
+            return bool(table.file_uris(file_pruning_predicate=self._partition_filter))
 
-    def write(self, rows: DataFrame, count: Callable[[], int]) -> int:
-        """Put the rows in the partition's place; returns how many, by `count`, which knows once they are written.
+    def write(self, rows: DataFrame) -> int:
+        """Replace the partition with `rows` and return their number. With no rows, leave the table unchanged.
 
-        Without any the table stays as it is. Files of a write that has failed are no part of the table.
+        Raises:
+            ConfigError: If the path holds other files, or the table uses an unsupported feature.
+            DataError: If the rows do not match the table's column types or violate one of its constraints.
         """
-        table = self._table()
-        fields = _merged(self.path, [] if table is None else _fields(table.schema()), _fields_of(rows))
-        files, folder = files_at(self.path), f"scored-{uuid.uuid4().hex}"  # the log, not a folder, tells the value
+        with translate_errors(f"Cannot open {self.path}"):
+            table = self._open_table()
+        rows = _vectors_to_arrays(rows)
+        existing = [] if table is None else json.loads(table.schema().to_json())["fields"]
+        fields = _merge_fields(self.path, existing, json.loads(rows.schema.json())["fields"])
+        checked = _flag_violations(rows, existing, {} if table is None else table.metadata().configuration)
+        folder = FOLDER_PREFIX + uuid.uuid4().hex  # the log, not the folder name, records the partition value
+        write_file = partial(replace(self, path=self._location)._write_file, folder)
         try:
             with readable_errors():
-                _plain(rows.drop(self.column)).write.parquet(posixpath.join(self.path, folder))
-            if written := count():
-                self._commit(table, fields, self._added(files, folder))
-                return written
+                files = checked.drop(self.column).mapInArrow(write_file, "name string, size long, rows long").collect()
         except BaseException:
-            files.delete(posixpath.join(self.path, folder))
+            with suppress(Exception):
+                self._open_filesystem().delete_dir(folder)
             raise
-        files.delete(posixpath.join(self.path, folder))
-        return 0
+        if files:  # keep them even if the commit raises: it may have succeeded with its response lost
+            with translate_errors(f"Cannot commit {self.column} = {self.value} to {self.path}"):
+                self._commit(table, fields, files)
+        return sum(file.rows for file in files)
 
     @property
-    def _application(self) -> str:
+    def _location(self) -> str:
+        return self.path if is_remote(self.path) else os.path.abspath(to_local_path(self.path))
+
+    @property
+    def _app_id(self) -> str:
         return f"{self.writer} {self.column}={self.value}"
 
     @property
-    def _number(self) -> int:
-        """A transaction's number: Delta keeps the last one of each application."""
-        return int.from_bytes(blake2b(self.source.encode(), digest_size=8).digest()) >> 1
+    def _app_version(self) -> int:
+        """A 63-bit hash of `source`. Delta keeps the last such number for each application id."""
+        return int.from_bytes(blake2b(self.source.encode(), digest_size=8).digest(), "big") >> 1
 
     @property
-    def _here(self) -> list[tuple[str, str, str]]:
+    def _partition_filter(self) -> list[tuple[str, str, str]]:
         return [(self.column, "=", self.value)]
 
-    def _table(self) -> Any:
-        """The table as it is now, None where the path is empty."""
+    def _open_filesystem(self) -> fs.FileSystem:
+        """Open the table's folder with the same client and credentials as its log."""
+        import_deltalake()
+        from deltalake.fs import DeltaStorageHandler
+
+        redact(self.options, "options")  # registers the secrets, so that error messages mask them
+        if not is_remote(self.path):
+            os.makedirs(self._location, exist_ok=True)
+        return fs.PyFileSystem(DeltaStorageHandler(self._location, dict(self.options)))
+
+    def _open_table(self) -> Any:
+        """Open the latest version and check that it can be written. Return None if there is no table yet."""
+        deltalake, filesystem = import_deltalake(), self._open_filesystem()
         try:
-            from deltalake import DeltaTable
-        except ImportError as e:
-            raise ConfigError("writing Delta tables needs deltalake: pip install 'sparkdl-train[delta]'.") from e
-        files, options = files_at(self.path), dict(self.options) or None
-        if not files.exists(self.path):
+            table = deltalake.DeltaTable(self._location, storage_options=dict(self.options))
+        except deltalake.exceptions.TableNotFoundError:
+            entries = filesystem.get_file_info(fs.FileSelector("", allow_not_found=True))
+            if any(entry.path and not entry.path.startswith((FOLDER_PREFIX, "_delta_log")) for entry in entries):
+                raise ConfigError(
+                    f"{self.path} is not empty and not a Delta table. Choose another output path."
+                ) from None
             return None
-        if not DeltaTable.is_deltatable(self.path, options):
-            if any(not name.startswith("scored-") for name in files.listdir(self.path)):
-                raise ConfigError(f"{self.path} holds files and is no Delta table. Choose another output path.")
-            return None
-        table = DeltaTable(self.path, storage_options=options)
-        if (parts := table.metadata().partition_columns) != [self.column]:
-            by = f"by {', '.join(parts)}" if parts else "not at all"
-            raise ConfigError(f"{self.path} is partitioned {by}, not by {self.column}. Choose another output path.")
+        if (columns := table.metadata().partition_columns) != [self.column]:
+            raise ConfigError(
+                f"{self.path} must be partitioned by {self.column}; got {columns}. Choose another output path."
+            )
+        unsupported = {*(table.protocol().writer_features or ())} - WRITER_FEATURES
+        unsupported |= {
+            feature for key, feature in UNSUPPORTED_COLUMNS.items() if f'"{key}"' in table.schema().to_json()
+        }
+        if unsupported:
+            raise ConfigError(
+                f"{self.path} uses unsupported Delta features: {', '.join(sorted(unsupported))}. "
+                "Choose another output path."
+            )
         return table
 
-    def _added(self, files: Files, folder: str) -> list[Any]:
-        from deltalake.transaction import AddAction
+    def _write_file(self, folder: str, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        """Write one task's rows to a Parquet file. The last input column names the constraint that a row violates."""
+        first = next((batch for batch in batches if batch.num_rows), None)
+        if first is None:
+            return
+        name, last, count = f"{folder}/{uuid.uuid4().hex}.parquet", first.num_columns - 1, 0
+        with translate_errors(f"Cannot write to {self.path}"):
+            filesystem = self._open_filesystem()
+            with pq.ParquetWriter(name, first.schema.remove(last), filesystem, store_schema=False) as writer:
+                for batch in itertools.chain([first], batches):
+                    if len(violations := batch.column(last).drop_null()):
+                        raise DataError(
+                            f"A row violates the constraint {violations[0]} of {self.path}. The table is unchanged."
+                        )
+                    writer.write_batch(batch.remove_column(last))
+                    count += batch.num_rows
+            size = filesystem.get_file_info(name).size
+        yield pa.record_batch({"name": [name], "size": [size], "rows": [count]})
 
-        names = [f"{folder}/{name}" for name in files.listdir(posixpath.join(self.path, folder)) if name[0] not in "._"]
-        sizes, now = (files.size(posixpath.join(self.path, name)) for name in names), int(time.time() * 1000)
-        return [
-            AddAction(name, size, {self.column: self.value}, now, True, "{}")
-            for name, size in zip(names, sizes, strict=True)
-        ]
-
-    def _commit(self, table: Any, fields: Sequence[dict[str, Any]], added: list[Any]) -> None:
+    def _commit(self, table: Any, fields: Sequence[Field], files: Sequence[Row]) -> None:
         from deltalake import CommitProperties, Schema, Transaction
-        from deltalake.exceptions import DeltaError
-        from deltalake.transaction import create_table_with_add_actions
+        from deltalake.transaction import AddAction, create_table_with_add_actions
 
+        now, partition = int(time.time() * 1000), dict[str, Any]({self.column: self.value})
+        actions = [AddAction(f.name, f.size, partition, now, True, json.dumps({"numRecords": f.rows})) for f in files]
         schema = Schema.from_json(json.dumps({"type": "struct", "fields": fields}))
-        told = CommitProperties(app_transactions=[Transaction(self._application, self._number)])
-        try:
-            if table is None:
-                create_table_with_add_actions(
-                    self.path, schema, added, "error", [self.column], storage_options=dict(self.options) or None,
-                    commit_properties=told,
-                )  # fmt: skip
-            else:
-                table.create_write_transaction(
-                    added, "overwrite", schema, [self.column], self._here, commit_properties=told
-                )
-        except DeltaError as e:
-            raise DataError(
-                f"{self.path} did not take the rows of {self.column} = {self.value}: {e}. Try again."
-            ) from e
+        properties = CommitProperties(app_transactions=[Transaction(self._app_id, self._app_version)])
+        if table is None:
+            create_table_with_add_actions(
+                self._location, schema, actions, "error", [self.column], storage_options=dict(self.options),
+                commit_properties=properties,
+            )  # fmt: skip
+        else:
+            table.create_write_transaction(
+                actions, "overwrite", schema, [self.column], self._partition_filter, commit_properties=properties
+            )
 
 
-def _plain(rows: DataFrame) -> DataFrame:
-    """The rows with vectors as arrays, which other readers understand."""
-    from pyspark.ml.functions import vector_to_array  # brings pandas and scipy, for which no other night should wait
+def _vectors_to_arrays(rows: DataFrame) -> DataFrame:
+    """Convert Spark ML vector columns to arrays, which other Delta readers understand."""
+    from pyspark.ml.functions import vector_to_array  # slow to import: it loads pandas and SciPy
 
     vectors = {name for name, kind in rows.dtypes if kind == "vector"}
     columns = ((name, named_column(name)) for name in rows.columns)
     return rows.select(*((vector_to_array(c) if name in vectors else c).alias(name) for name, c in columns))
 
 
-def _fields_of(rows: DataFrame) -> list[dict[str, Any]]:
-    """The columns as Delta describes them, which is as Spark does; each may be null."""
-    return [{**field, "nullable": True, "metadata": {}} for field in json.loads(_plain(rows).schema.json())["fields"]]
+def _flag_violations(rows: DataFrame, fields: Sequence[Field], properties: Mapping[str, str]) -> DataFrame:
+    """Append a column with the first constraint that each row violates. As in Delta, a null result is a violation."""
+    constraints = [sql for key, sql in properties.items() if key.startswith(CONSTRAINT_PREFIX)]
+    constraints += _list_invariants(fields)
+    missing = (StructField.fromJson(column) for column in fields if column["name"] not in rows.columns)
+    complete = rows.select("*", *(F.lit(None).cast(column.dataType).alias(column.name) for column in missing))
+    try:
+        flags = [F.when(~F.expr(sql).eqNullSafe(True), F.lit(f"({sql})")) for sql in constraints]
+        violation = F.coalesce(*flags, F.lit(None).cast("string")).alias("__violation")
+        return complete.select(*map(named_column, rows.columns), violation)
+    except AnalysisException as e:
+        raise ConfigError(f"Spark cannot evaluate the constraints {constraints}. Choose another output path.") from e
 
 
-def _fields(schema: Any) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = json.loads(schema.to_json())["fields"]
-    return found
+def _list_invariants(fields: Sequence[Field], parent: str = "") -> Iterator[str]:
+    """Yield the NOT NULL constraints and legacy invariants of the columns and their struct fields, as SQL."""
+    for column in fields:
+        name = (parent and f"{parent}.") + "`" + column["name"].replace("`", "``") + "`"
+        if not column["nullable"]:
+            yield (parent and f"{parent} IS NULL OR ") + f"{name} IS NOT NULL"
+        if invariant := column["metadata"].get("delta.invariants"):
+            yield json.loads(invariant)["expression"]["expression"]
+        if isinstance(column["type"], dict):
+            yield from _list_invariants(column["type"].get("fields", ()), name)
 
 
-def _merged(path: str, old: list[dict[str, Any]], new: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """The table's columns, then new ones. A commit would else take from older partitions what these rows lack."""
-    kinds = {column["name"]: column["type"] for column in old}
-    for name, kind in ((column["name"], column["type"]) for column in new):
-        if _kind(known := kinds.get(name, kind)) != _kind(kind):
+def _merge_fields(path: str, old: list[Field], new: list[Field]) -> list[Field]:
+    """Append new columns to the table's own, so that other partitions keep the columns that these rows lack."""
+    types = {column["name"]: _format_type(column) for column in old}
+    for name, new_type in ((column["name"], _format_type(column)) for column in new):
+        if types.get(name, new_type) != new_type:
             raise DataError(
-                f"column {name!r} is {_kind(kind)}, and {_kind(known)} in {path}. Choose another output path, or write "
-                "that table anew."
+                f"column {name!r} has type {new_type} in the new rows but {types[name]} in {path}. Choose another "
+                "output path, or recreate the table."
             )
-    return [*old, *(column for column in new if column["name"] not in kinds)]
+    return [*old, *({**column, "nullable": True, "metadata": {}} for column in new if column["name"] not in types)]
 
 
-def _kind(described: Any) -> str:
-    """A type as text, whether or not its parts may be null."""
-    return re.sub(r'"(containsNull|valueContainsNull|nullable)": \w+', "", json.dumps(described, sort_keys=True)).strip(
-        '"'
-    )
+def _format_type(column: Field) -> str:
+    """Format a column's type without its nullability, such as "array<double>"."""
+    return StructField.fromJson(column).dataType.simpleString()

@@ -1,22 +1,28 @@
-"""Scoring with the version in service: a partition at a time, or a stream that takes up new versions as it runs."""
+"""Batch and streaming inference with a registry's production version."""
 
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Mapping
-from typing import Literal
+from contextlib import closing
+from typing import Any, Literal
 
 from pyspark.sql import DataFrame, Observation, SparkSession
 from pyspark.sql import functions as F
 
 from sparkdl.api import TrainedModel, load
 from sparkdl.backends.spark.errors import readable_errors
-from sparkdl.config import from_dict
+from sparkdl.backends.spark.hadoop_fs import spark_path
+from sparkdl.config import LakeConfig
+from sparkdl.credentials import is_masked
+from sparkdl.data.spark.columns import named_column
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.delta_output import DeltaOutput
-from sparkdl.lake.partitions.values import canonical
+from sparkdl.lake.partitions.values import normalize_value
 from sparkdl.lake.registry.store import Registry
 from sparkdl.lake.sources import open_source
+from sparkdl.storage.filesystems import is_remote
 
 __all__ = ["ServedModel", "score_partition"]
 
@@ -27,22 +33,32 @@ OutputForm = Literal["parquet", "delta"]
 
 
 class ServedModel:
-    """Whatever version a registry has in service, looked up again for each DataFrame that it scores.
+    """A model that always scores with the registry's current production version.
 
-    So a stream takes up a new version without a restart:
-    `stream.writeStream.foreachBatch(lambda rows, number: served.transform(rows).write...)`.
+    The version is looked up on every call, so a `foreachBatch` stream picks up promotions without a restart.
+
+    Args:
+        registry: Registry to load versions from.
+        int8: Whether to score with int8 weights, as `TrainedModel.quantized` does.
+        tolerant: Whether to give invalid rows null predictions instead of raising, as `TrainedModel.tolerant` does.
     """
 
     def __init__(self, registry: Registry, int8: bool = False, tolerant: bool = False) -> None:
-        """int8, tolerant: whether it scores as `TrainedModel.quantized` and `TrainedModel.tolerant` do."""
         self.registry, self.int8, self.tolerant = registry, int8, tolerant
         self._loaded: tuple[str, TrainedModel] | None = None
 
     def current(self) -> tuple[str, TrainedModel]:
-        """The version's name and its model. Errors: ConfigError where none is in service."""
+        """Load the production version, unless it is already loaded.
+
+        Returns:
+            The version's name and its model.
+
+        Raises:
+            ConfigError: If no version is in production.
+        """
         version = self.registry.current()
         if version is None:
-            raise ConfigError(f"{self.registry.root} has no version in service. Train one with jobs/retrain.py.")
+            raise ConfigError(f"{self.registry.root} has no production version. Run retraining first.")
         if self._loaded is None or self._loaded[0] != version.name:
             model = load(version.model)
             model = model.quantized() if self.int8 else model
@@ -51,8 +67,19 @@ class ServedModel:
         return self._loaded
 
     def transform(self, df: DataFrame) -> DataFrame:
-        """As `TrainedModel.transform`, with the version's name in the column `model_version`."""
-        return _scored(df, *self.current())
+        """Score a DataFrame with the production version.
+
+        Args:
+            df: Rows with the model's feature columns.
+
+        Returns:
+            The output of `TrainedModel.transform`, plus a `model_version` column.
+
+        Raises:
+            ConfigError: If no version is in production.
+            DataError: If `df` lacks a feature or already has a `model_version` column.
+        """
+        return _score_with_version(df, *self.current())
 
 
 def score_partition(
@@ -63,48 +90,74 @@ def score_partition(
     lake: str | None = None,
     form: OutputForm = "parquet",
     options: Mapping[str, str] | None = None,
+    lake_options: Mapping[str, str] | None = None,
     spark: SparkSession | None = None,
 ) -> tuple[str, int | None]:
-    """Score one partition of the lake and write it to `out`, in the place of what was there for it.
+    """Score one partition of the lake and overwrite that partition of the output. Repeating a call is safe.
 
-    Other partitions there are left alone, so that the same call may be repeated. lake: a folder like that of the lake
-    that the version was trained on, where the rows lie elsewhere. form: "parquet" for folders by partition, "delta" for
-    a table to which each call is one transaction; options: of `deltalake`.
+    Args:
+        served: Model to score with.
+        as_of: Value of the partition to score.
+        out: Output folder or Delta table. Its other partitions are left unchanged.
+        lake: Path to read instead of the training lake, with the same layout and format.
+        form: "parquet" for partition folders, or "delta" for one Delta transaction per call.
+        options: Storage options for writing Delta output.
+        lake_options: Additions to the version's stored `lake.options`. Credentials are never stored, so pass them here
+            or in environment variables.
+        spark: Session to use. Defaults to the active session or a new local one.
 
-    Returns the version's name and the number of rows; None where a Delta table had the same rows already.
-    Errors: DataError where the lake has no such partition, or no rows in it.
+    Returns:
+        The version's name and the number of rows written. The number is None if the Delta table was up to date.
+
+    Raises:
+        DataError: If the partition is missing or empty, or its rows violate a constraint of the Delta table.
+        ConfigError: If no version is in production, or the Delta table cannot be written.
     """
     version, model = served.current()
-    settings = served.registry.version(version).about["config"]
-    other = {} if lake is None else {"path": lake}
-    where = from_dict({"data": settings["data"], "lake": settings["lake"] | other}, "the version's configuration").lake
-    assert where is not None
-    spark, value = spark or SparkSession.builder.getOrCreate(), canonical(as_of, where.type, "the partition")
-    source = open_source(spark, where)
-    seen = source.manifest(value)
-    digest = next((p.digest for p in seen.partitions if p.value == value), None)
-    if digest is None:
-        latest = f" The latest before it is {seen.values[-1]}." if seen.values else ""
-        raise DataError(f"the lake holds no partition {value}.{latest}")
-    made_of = f"{version}{served.int8 * ' int8'} {where.path or where.table} {digest}"
-    table = DeltaOutput(out, where.partition, value, f"sparkdl {served.registry.name}", made_of, options or {})
-    if form == "delta" and table.holds():
-        return version, None
-    counted = Observation("rows")
-    scored = _scored(source.read(seen, [value]), version, model).observe(counted, F.count(F.lit(1)).alias("rows"))
-    if form == "delta":
-        rows = table.write(scored, lambda: int(counted.get["rows"]))
-    else:
-        with readable_errors():
-            writer = scored.write.partitionBy(where.partition).mode("overwrite")
-            writer.option("partitionOverwriteMode", "dynamic").parquet(out)
-        rows = int(counted.get["rows"])
+    config = _restore_lake_config(served.registry.version(version).about["config"]["lake"], lake, lake_options or {})
+    spark, value = spark or SparkSession.builder.getOrCreate(), normalize_value(str(as_of), config.type, "as_of")
+    with closing(open_source(spark, config, info=model.data)) as source:
+        manifest = source.manifest(value)
+        digest = next((p.digest for p in manifest.partitions if p.value == value), None)
+        if digest is None:
+            latest = f" The latest before it is {manifest.values[-1]}." if manifest.values else ""
+            raise DataError(f"The lake has no partition {value}.{latest}")
+        inputs = f"{version}{served.int8 * ' int8'} {config.path or config.table} {digest}"
+        table = DeltaOutput(str(out), config.partition, value, f"sparkdl {served.registry.name}", inputs, options or {})
+        if form == "delta" and table.is_up_to_date():
+            return version, None
+        scored = _score_with_version(source.read(manifest, [value]), version, model)
+        if form == "delta" and config.type == "timestamp":  # TIMESTAMP_NTZ would require a newer Delta protocol
+            scored = scored.withColumn(config.partition, named_column(config.partition).cast("timestamp"))
+        rows = table.write(scored) if form == "delta" else _write_parquet(scored, str(out), config.partition)
     if not rows:
-        raise DataError(f"partition {value} of the lake has no rows: {out} is as it was.")
+        raise DataError(f"Partition {value} of the lake has no rows. {out} is unchanged.")
     return version, rows
 
 
-def _scored(df: DataFrame, version: str, model: TrainedModel) -> DataFrame:
+def _restore_lake_config(stored: Mapping[str, Any], path: str | None, overrides: Mapping[str, str]) -> LakeConfig:
+    """Rebuild a version's `[lake]` section without its masked options, so that the environment supplies them."""
+    options = {**stored.get("options", {}), **overrides}
+    if masked := [name for name, value in options.items() if is_masked(value)]:
+        log.warning("The registry does not store %s; using credentials from the environment", ", ".join(masked))
+    settings = {**stored, "options": {name: value for name, value in options.items() if name not in masked}}
+    if path is not None:
+        settings["path"] = path if is_remote(str(path)) or str(path).startswith("file:") else os.path.abspath(path)
+    return LakeConfig(**settings)
+
+
+def _write_parquet(scored: DataFrame, path: str, partition: str) -> int:
+    """Overwrite only the partitions that occur in `scored`, and return the number of rows written."""
+    observation = Observation()
+    writer = scored.observe(observation, F.count(F.lit(1)).alias("rows")).write.partitionBy(partition)
+    with readable_errors():
+        writer.mode("overwrite").option("partitionOverwriteMode", "dynamic").parquet(
+            spark_path(path, scored.sparkSession)
+        )
+    return int(observation.get["rows"])
+
+
+def _score_with_version(df: DataFrame, version: str, model: TrainedModel) -> DataFrame:
     if VERSION in df.columns:
-        raise DataError(f"column {VERSION!r} is in the data already. Drop or rename it.")
+        raise DataError(f"The input already has a column {VERSION!r}, which scoring adds. Drop or rename it.")
     return model.transform(df).withColumn(VERSION, F.lit(version))

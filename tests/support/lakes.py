@@ -1,4 +1,4 @@
-"""A small lake in memory, and a configuration of nights over it that train without Spark."""
+"""A small in-memory lake, and a retraining configuration that runs on it without Spark."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from sparkdl.config import Config
 from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.window import Window
 from sparkdl.lake.registry.store import Registry
-from sparkdl.lake.run.runner import Night, NightRun
+from sparkdl.lake.run.runner import RetrainResult, RetrainRun
 
 ROWS = 60
 TABLES: dict[str, Any] = {
@@ -24,7 +24,7 @@ TABLES: dict[str, Any] = {
     "training": {"epochs": 2, "batch_size": 20, "workers": 1},
     "lake": {"path": "lake", "partition": "day", "type": "int"},
     "window": {"replay": 0.0},
-    "evaluation": {"holdout": 1, "share": 0.0, "metric": "accuracy", "certainty": 0.05},
+    "evaluation": {"holdout": 1, "holdout_fraction": 0.0, "metric": "accuracy", "confidence": 0.05},
     "registry": {"path": "registry", "name": "blobs"},
 }
 
@@ -37,9 +37,10 @@ class Rows(NamedTuple):
 
 
 @dataclass
-class Found:
+class Findings:
     rows: Mapping[str, int]
     stops: tuple[str, ...] = ()
+    moved: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     drift: Mapping[str, float] = field(default_factory=dict)
     statistics: Mapping[str, Any] = field(default_factory=dict)
@@ -55,29 +56,35 @@ class Tables(dict[int, pa.Table]):
 
     def manifest(self, until: str) -> Manifest:
         days = [day for day in self if day <= int(until)]
-        found = tuple(Partition(str(day), f"{zlib.crc32(str(self[day].to_pydict()).encode())}") for day in days)
-        return Manifest("tables", "int", found, until=until)
+        partitions = tuple(Partition(str(day), f"{zlib.crc32(str(self[day].to_pydict()).encode())}") for day in days)
+        return Manifest("tables", "int", partitions, until=until)
 
-    def rows(self, seen: Manifest, window: Window) -> Rows:
-        fresh, train, holdout = (self.of(values) for values in (window.fresh, window.train, window.holdout))
+    def reconcile(self, seen: Manifest, trained: Manifest) -> Manifest:
+        return trained
+
+    def verify(self, seen: Manifest, window: Window, rows: Rows) -> Manifest:
+        return seen
+
+    def rows(self, seen: Manifest, window: Window, info: Any = None) -> Rows:
+        fresh, train, holdout = (self.concat(values) for values in (window.fresh, window.train, window.holdout))
         return Rows(fresh, train, holdout, None)
 
-    def check(self, rows: Rows, window: Window, before: Mapping[str, Any] | None) -> Found:
-        return Found({value: len(self[int(value)]) for value in window.fresh}, self.stops)
+    def check(self, rows: Rows, window: Window, before: Mapping[str, Any] | None) -> Findings:
+        return Findings({value: len(self[int(value)]) for value in window.fresh}, self.stops)
 
-    def of(self, values: tuple[str, ...]) -> pa.Table:
+    def concat(self, values: tuple[str, ...]) -> pa.Table:
         return pa.concat_tables(self[int(value)] for value in values)
 
 
-def day(seed: int, turned: bool = False) -> pa.Table:
-    """Points about (1, 1) of class "a", and about (-1, -1) of class "b"; or the other way round."""
+def day(seed: int, flipped: bool = False) -> pa.Table:
+    """Draw points of class "a" around (1, 1) and class "b" around (-1, -1), optionally with flipped labels."""
     rng = np.random.default_rng(seed)
     y = rng.integers(0, 2, ROWS)
     x, z = rng.normal(1 - 2 * y, 0.7, (2, ROWS))
-    return pa.table({"x": x, "z": z, "y": np.where(y ^ turned, "b", "a")})
+    return pa.table({"x": x, "z": z, "y": np.where(y ^ flipped, "b", "a")})
 
 
 def run_night(
-    config: Config, registry: Registry, lake: Tables, as_of: int, force: bool = False, anew: bool = False
-) -> Night:
-    return NightRun(config, registry, lake, str(as_of), force, anew).run()
+    config: Config, registry: Registry, lake: Tables, as_of: int, force: bool = False, from_scratch: bool = False
+) -> RetrainResult:
+    return RetrainRun(config, registry, lake, str(as_of), force, from_scratch).run()

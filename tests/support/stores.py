@@ -1,4 +1,4 @@
-"""A store in memory, like a disk or an object store, that fails when a test says so."""
+"""An in-memory file system with fault injection."""
 
 from __future__ import annotations
 
@@ -11,15 +11,14 @@ from sparkdl.storage.files import NoFileError
 
 
 class Killed(BaseException):
-    """The process has ended here: whatever it still tries to do fails as well."""
+    """Simulates the death of the process. Every later operation raises it too."""
 
 
 class MemoryFiles:
-    """`Files` in a dictionary. atomic: whether a folder is renamed in one go.
+    """`Files` backed by a dict. With `atomic` it behaves like a disk, otherwise like an object store.
 
-    ends_at: number of the changing call that does not succeed, by `how`: the process is "killed before" it or "midway",
-    when a file that is created holds half of its bytes, as on a disk; or the store answers with an "error", after which
-    it works again, or does what it should and its answer is "lost".
+    Mutating call number `ends_at` fails in the way that `how` selects: "killed before" it, "killed midway" through it,
+    with a transient "error", or by succeeding with its response "lost".
     """
 
     def __init__(self, atomic: bool = True) -> None:
@@ -29,9 +28,9 @@ class MemoryFiles:
         self._lock = threading.RLock()
 
     def read_bytes(self, path: str) -> bytes:
-        self._alive()
+        self._raise_if_killed()
         with self._lock:
-            if path not in self.contents and self._below(path):
+            if path not in self.contents and self._list_under(path):
                 raise NoFileError(f"{path} is a folder")
             if path not in self.contents:
                 raise FileNotFoundError(path)
@@ -60,33 +59,33 @@ class MemoryFiles:
         self._change(lambda: self.contents.update({path: data}))
 
     def exists(self, path: str) -> bool:
-        self._alive()
-        return path in self.contents or bool(self._below(path))
+        self._raise_if_killed()
+        return path in self.contents or bool(self._list_under(path))
 
     def listdir(self, path: str) -> list[str]:
-        self._alive()
+        self._raise_if_killed()
         with self._lock:
-            found = self._below(path)
-        if not found:
+            paths = self._list_under(path)
+        if not paths:
             raise FileNotFoundError(path)
-        return sorted({name.removeprefix(f"{path}/").split("/")[0] for name in found})
+        return sorted({name.removeprefix(f"{path}/").split("/")[0] for name in paths})
 
     def mkdirs(self, path: str) -> None:
-        self._alive()  # an empty folder is nothing here, as in an object store
+        self._raise_if_killed()  # an empty folder is nothing here, as in an object store
 
     def delete(self, path: str) -> None:
-        found = [name for name in (path, *self._below(path)) if name in self.contents]
+        paths = [name for name in (path, *self._list_under(path)) if name in self.contents]
 
         def delete(names: list[str]) -> None:
             for name in names:
                 self.contents.pop(name, None)
 
-        self._change(lambda: delete(found), lambda: delete(found[: len(found) // 2]))
+        self._change(lambda: delete(paths), lambda: delete(paths[: len(paths) // 2]))
 
     def rename(self, source: str, target: str) -> None:
         if self.exists(target):
             raise FileExistsError(target)
-        names = self._below(source) or [source]
+        names = self._list_under(source) or [source]
 
         def move(some: list[str]) -> None:
             for name in some:
@@ -95,7 +94,7 @@ class MemoryFiles:
         self._change(lambda: move(names), None if self.atomic else lambda: move(names[: len(names) // 2]))
 
     def restart(self) -> None:
-        """What a new process finds: locks of one that no longer runs, and a store that answers."""
+        """Simulate a new process: faults are cleared and existing locks become stale."""
         self.ends_at = self.calls = 0
         for path, data in self.contents.items():
             if path.endswith("lock"):
@@ -105,17 +104,17 @@ class MemoryFiles:
                     owner = {"host": "", "pid": 0}
                 self.contents[path] = json.dumps(owner | {"born": "of another process"}).encode()
 
-    def _below(self, path: str) -> list[str]:
+    def _list_under(self, path: str) -> list[str]:
         with self._lock:
             return [name for name in self.contents if name.startswith(f"{path}/")]
 
-    def _alive(self) -> None:
+    def _raise_if_killed(self) -> None:
         if self.ends_at and self.calls >= self.ends_at and self.how.startswith("killed"):
             raise Killed
 
     def _change(self, act: Callable[[], Any], halfway: Callable[[], None] | None = None) -> Any:
         with self._lock:
-            self._alive()
+            self._raise_if_killed()
             self.calls += 1
             if self.calls != self.ends_at:
                 return act()

@@ -1,21 +1,24 @@
-"""The same promises from plain files and from Hadoop's file systems, with plain paths and with file: URIs."""
+"""The `Files` contract for local, Hadoop and Arrow file systems, with plain paths and `file:` URLs."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
 
-from sparkdl.backends.spark.hadoop_fs import HadoopFiles, files_for
+import sparkdl
+from sparkdl.backends.spark.hadoop_fs import HadoopFiles, files_for, spark_path
 from sparkdl.errors import ConfigError
 from sparkdl.storage.arrow_fs import ArrowFiles
 from sparkdl.storage.files import Files, LocalFiles, NoFileError, aside
 from sparkdl.storage.filesystems import open_files
 from sparkdl.storage.folders import publish_folder
 from sparkdl.storage.records import read_json, write_json
+from tests.support.lakes import day
 
 
 class Place(NamedTuple):
@@ -42,21 +45,21 @@ def tree(folder: Path) -> dict[str, bytes]:
 
 
 @pytest.mark.parametrize("data", [b"", b"\x00\xff" * 100_000], ids=["empty", "binary"])
-def test_bytes_come_back(place: Place, data: bytes) -> None:
+def test_bytes_round_trip(place: Place, data: bytes) -> None:
     files, root, folder = place
     files.write_bytes(f"{root}/a/b/data", data)
     assert files.read_bytes(f"{root}/a/b/data") == data
     assert tree(folder) == {"a/b/data": data}
 
 
-def test_writing_replaces(place: Place) -> None:
+def test_write_replaces_existing_file(place: Place) -> None:
     files, root, folder = place
     for data in (b"long text", b"short"):
         files.write_bytes(f"{root}/x", data)
     assert tree(folder) == {"x": b"short"}
 
 
-def test_a_file_is_created_once_and_tells_its_size(place: Place) -> None:
+def test_create_is_exclusive(place: Place) -> None:
     files, root, folder = place
     assert files.create(f"{root}/new/lock", b"first") is True
     assert files.create(f"{root}/new/lock", b"second") is False
@@ -65,7 +68,7 @@ def test_a_file_is_created_once_and_tells_its_size(place: Place) -> None:
     assert files.room(f"{root}/new/lock") > 0
 
 
-def test_a_folder_is_no_file(place: Place) -> None:
+def test_reading_a_folder_raises(place: Place) -> None:
     files, root, _ = place
     files.mkdirs(f"{root}/new")
     for act in (files.read_bytes, files.size):
@@ -84,7 +87,7 @@ def test_listing_and_existence(place: Place) -> None:
     assert [files.exists(f"{root}/{name}") for name in ("a", "b", "b/c", "d")] == [True, True, True, False]
 
 
-def test_delete(place: Place) -> None:
+def test_delete_removes_files_and_folders(place: Place) -> None:
     files, root, folder = place
     files.write_bytes(f"{root}/b/c/d", b"1")
     files.write_bytes(f"{root}/a", b"1")
@@ -93,7 +96,7 @@ def test_delete(place: Place) -> None:
     assert list(folder.iterdir()) == []
 
 
-def test_rename_moves_files_and_folders_but_never_onto_something(place: Place) -> None:
+def test_rename_never_overwrites(place: Place) -> None:
     files, root, folder = place
     files.write_bytes(f"{root}/a/x", b"1")
     files.write_bytes(f"{root}/y", b"2")
@@ -107,7 +110,7 @@ def test_rename_moves_files_and_folders_but_never_onto_something(place: Place) -
     assert tree(folder) == {"b/x": b"1", "z": b"2"}
 
 
-def test_what_is_absent(place: Place) -> None:
+def test_missing_path_raises_file_not_found(place: Place) -> None:
     files, root, _ = place
     for act in (
         lambda: files.read_bytes(f"{root}/no"),
@@ -130,13 +133,13 @@ def test_a_failed_write_leaves_nothing(place: Place) -> None:
     assert tree(folder) == {"file": b"1", "folder/x": b"1"}
 
 
-def test_json(place: Place) -> None:
+def test_json_round_trips_with_non_finite_values(place: Place) -> None:
     files, root, _ = place
     write_json(files, f"{root}/x.json", {"a": [1, None, "é"], "b": (float("nan"), -float("inf"), 0.5)})
     assert read_json(files, f"{root}/x.json") == {"a": [1, None, "é"], "b": ["nan", "-inf", 0.5]}
 
 
-def test_a_folder_appears_whole(place: Place) -> None:
+def test_publish_folder_replaces_only_with_overwrite(place: Place) -> None:
     files, root, folder = place
     publish_folder(files, f"{root}/deep/model", {"a": b"1", "b": b"2"})
     assert tree(folder) == {"deep/model/a": b"1", "deep/model/b": b"2"}
@@ -163,9 +166,7 @@ class Failing:
 
 @pytest.mark.parametrize(("operation", "at"), [("write_bytes", 1), ("write_bytes", 2), ("rename", 1), ("rename", 2)])
 @pytest.mark.parametrize("existing", [False, True])
-def test_a_folder_that_cannot_be_finished_leaves_all_as_it_was(
-    tmp_path: Path, operation: str, at: int, existing: bool
-) -> None:
+def test_failed_publish_keeps_the_old_folder(tmp_path: Path, operation: str, at: int, existing: bool) -> None:
     before: Mapping[str, bytes] = {"model/old": b"0"} if existing else {}
     for name, data in before.items():
         LocalFiles().write_bytes(str(tmp_path / name), data)
@@ -179,19 +180,19 @@ def test_a_folder_that_cannot_be_finished_leaves_all_as_it_was(
     assert tree(tmp_path) == before
 
 
-def test_aside_is_a_hidden_neighbour() -> None:
+def test_temporary_path_is_a_unique_hidden_sibling() -> None:
     assert aside("s3a://bucket/models/a/").startswith("s3a://bucket/models/.a.")
     assert aside("a").startswith(".a.")
     assert aside("a") != aside("a")
 
 
-def test_local_files_refuse_other_schemes() -> None:
+def test_local_files_reject_urls() -> None:
     for act in (LocalFiles().read_bytes, LocalFiles().exists, LocalFiles().delete):
         with pytest.raises(ConfigError, match=r"s3a://bucket/x is not on this machine's disk"):
             act("s3a://bucket/x")
 
 
-def test_a_relative_path_without_a_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bare_relative_file_names_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     LocalFiles().write_bytes("x", b"1")
     LocalFiles().rename("x", "y")
@@ -207,14 +208,14 @@ def test_deleting_a_link_keeps_what_it_points_to(tmp_path: Path) -> None:
     assert [p.name for p in tmp_path.iterdir()] == ["real"]
 
 
-def test_files_for(spark: Any) -> None:
+def test_files_for_uses_hadoop_only_for_remote_paths(spark: Any) -> None:
     assert isinstance(files_for("/a/b"), LocalFiles)
     assert isinstance(files_for("/a/b", spark), LocalFiles)  # the default file system of these tests is the disk
     assert isinstance(files_for("file:/a/b", spark), LocalFiles)
     assert isinstance(files_for("hdfs://host/a", spark), HadoopFiles)
 
 
-def test_files_of_a_client_without_a_jvm() -> None:
+def test_open_files_rejects_unknown_schemes() -> None:
     assert isinstance(open_files("/a/b"), LocalFiles)
     assert isinstance(open_files("file:/a/b"), LocalFiles)
     with pytest.raises(ConfigError, match="dbfs: cannot be reached from this process"):
@@ -224,3 +225,37 @@ def test_files_of_a_client_without_a_jvm() -> None:
 def test_an_unknown_file_system_is_an_os_error(spark: Any) -> None:
     with pytest.raises(OSError, match="nosuch"):
         HadoopFiles(spark).exists("nosuch://host/a")
+
+
+@contextmanager
+def hadoop_settings(spark: Any, settings: Mapping[str, str]) -> Iterator[None]:
+    for key, value in settings.items():
+        spark.conf.set(key, value)
+    try:
+        yield
+    finally:
+        for key in settings:
+            spark.conf.unset(key)
+
+
+def test_local_model_loads_when_the_default_file_system_is_remote(spark: Any, tmp_path: Path) -> None:
+    spec, training = sparkdl.DataSpec(("x", "z"), "y"), sparkdl.Training(1)
+    model = sparkdl.fit(day(1), sparkdl.nn.Dense(2), spec, training=training, workers=1)
+    model.save(str(tmp_path / "local"))
+    mounts = {"fs.defaultFS": "viewfs://models/", "fs.viewfs.mounttable.models.link./shared": tmp_path.as_uri()}
+    with hadoop_settings(spark, mounts):
+        model.save("/shared/remote")
+        for path in (str(tmp_path / "local"), "/shared/remote"):
+            assert sparkdl.load(path).params.tobytes() == model.params.tobytes()
+    assert (tmp_path / "remote").is_dir()
+
+
+def test_s3a_settings_are_translated_unless_only_s3a_supports_them(spark: Any) -> None:
+    settings = {"fs.s3a.access.key": "a", "fs.s3a.bucket.b.access.key": "b", "fs.s3a.endpoint": "127.0.0.1:9"}
+    settings["fs.s3a.bucket.encrypted.encryption.algorithm"] = "SSE-KMS"
+    settings["fs.s3a.bucket.custom.aws.credentials.provider"] = "com.example.Provider"
+    with hadoop_settings(spark, settings):
+        translate = HadoopFiles(spark).translate_s3a_settings
+    assert translate("b") == {"aws_access_key_id": "b", "aws_endpoint_url": "https://127.0.0.1:9"}
+    assert translate("encrypted") is translate("custom") is None
+    assert spark_path("s3://b/lake", spark) == "s3a://b/lake"

@@ -1,4 +1,4 @@
-"""The sources of a lake on Spark: exactly the rows of the partitions that were named, whatever has happened to them."""
+"""Lake sources return exactly the rows of the requested partitions."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from sparkdl.config import LakeConfig
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.sources import open_source
-from sparkdl.lake.sources.listing import _hadoop_files, list_files
-from sparkdl.lake.validation.statistics import Kinds, observe
+from sparkdl.lake.sources.listing import list_files
+from sparkdl.lake.validation.statistics import ColumnGroups, profile_rows
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
@@ -37,7 +37,7 @@ def rows(df: DataFrame, *names: str) -> list[tuple[Any, ...]]:
     return sorted(map(tuple, df.select(*names).collect()), key=str)
 
 
-def test_days_are_found_by_their_value_and_read_by_name(spark: SparkSession, tmp_path: Path) -> None:
+def test_partitions_match_by_typed_value_and_columns_by_name(spark: SparkSession, tmp_path: Path) -> None:
     """One value written in two ways, files that no one has committed, columns that come, go and widen."""
     a = put(tmp_path / "day=06/shop=01/a.parquet", x=pa.array([1], pa.int32()), s=["a"])
     b = put(tmp_path / "day=6/shop=02/b.parquet", s=["b"], x=pa.array([2], pa.int64()))
@@ -60,10 +60,10 @@ def test_days_are_found_by_their_value_and_read_by_name(spark: SparkSession, tmp
     put(tmp_path / "day=10/shop=01/c.parquet", x=[2.5, 3.5], s=["c", "c"])  # it came again
     with pytest.raises(DataError, match=r"partition 10 of .* has changed since it was listed"):
         open_source(spark, lake).read(seen, ["10"])
-    assert open_source(spark, lake).manifest("10").against(seen).changed == ("10",)
+    assert open_source(spark, lake).manifest("10").diff(seen).changed == ("10",)
 
 
-def test_what_cannot_be_read_right_is_refused_by_name(spark: SparkSession, tmp_path: Path) -> None:
+def test_read_errors_name_the_file_and_column(spark: SparkSession, tmp_path: Path) -> None:
     for day, x in (("1", pa.array([1])), ("2", pa.array([2])), ("3", pa.array(["three"]))):
         put(tmp_path / f"day={day}/p.parquet", x=x, y=[1])
 
@@ -77,19 +77,19 @@ def test_what_cannot_be_read_right_is_refused_by_name(spark: SparkSession, tmp_p
     assert rows(read("y"), "day", "y") == [(1, 1), (2, 1), (3, 1)]
     broken = put(tmp_path / "day=3/p.parquet", x=[3], y=[1])
     broken.write_bytes(broken.read_bytes()[:-10])
-    with pytest.raises(DataError, match=r"day=3/p.parquet cannot be read; is it damaged"):
+    with pytest.raises(DataError, match=r"day=3/p.parquet cannot be read"):
         read("x", "y")
     (tmp_path / "day=four").mkdir()
     broken.rename(tmp_path / "day=four/p.parquet")
     with pytest.raises(DataError, match=r'the partition day=four of .* must be of lake.type "int", such as 6'):
         read("x")
-    with pytest.raises(DataError, match=r"p.parquet does not lie in a folder week=VALUE"):
+    with pytest.raises(DataError, match=r"p.parquet is not in a folder named week=VALUE"):
         open_source(spark, LakeConfig("week", path=str(tmp_path))).manifest("2013-01-01")
     with pytest.raises(DataError, match=r"none does not exist. Check lake.path"):
         open_source(spark, LakeConfig("day", path=str(tmp_path / "none"))).manifest("2013-01-01")
 
 
-def test_columns_of_csv_files_are_held_against_their_headers(spark: SparkSession, tmp_path: Path) -> None:
+def test_csv_columns_are_matched_by_header(spark: SparkSession, tmp_path: Path) -> None:
     for day, text in (("1", "x,s\n1,a\n"), ("2", "x,s\n2.5,b\n")):
         (tmp_path / f"day={day}").mkdir()
         (tmp_path / f"day={day}" / "p.csv").write_text(text)
@@ -100,19 +100,19 @@ def test_columns_of_csv_files_are_held_against_their_headers(spark: SparkSession
     (tmp_path / "day=2" / "p.csv").write_text("s,x\nb,2.5\n")
     source = open_source(spark, lake)
     seen = source.manifest("2")
-    kinds = Kinds(("x",), ("s",), ())
+    kinds = ColumnGroups(("x",), ("s",), ())
     with pytest.raises(DataError, match=r"/p.csv has the column '[xs]' where others have '[xs]'\. Write"):
-        observe(source.read(seen, seen.values), "day", kinds, ())
+        profile_rows(source.read(seen, seen.values), "day", kinds, ())
 
 
-def test_files_are_listed_alike_by_python_and_by_hadoop(spark: SparkSession, tmp_path: Path) -> None:
+def test_local_and_hadoop_listings_agree(spark: SparkSession, tmp_path: Path) -> None:
     kept = put(tmp_path / "day=2013-01-01 05%3A00/a b.parquet", x=[1])
     put(tmp_path / "day=2013-01-01 05%3A00/failed.parquet", x=[1])
     assert len(list_files(spark, str(tmp_path))) == 2
-    assert sorted(_hadoop_files(spark, HadoopFiles(spark), f"file:{tmp_path}")) == list_files(spark, f"file:{tmp_path}")
+    assert sorted(HadoopFiles(spark).walk(f"file:{tmp_path}")) == [f[:3] for f in list_files(spark, f"file:{tmp_path}")]
     link = tmp_path / "day=2013-01-02"
     link.symlink_to(tmp_path / "gone")
-    with pytest.raises(DataError, match="day=2013-01-02 leads nowhere: it is a link"):
+    with pytest.raises(DataError, match="day=2013-01-02 is a broken link"):
         list_files(spark, str(tmp_path))
     link.unlink()
     log = tmp_path / "_spark_metadata" / "0"  # a streaming query has written here; a try of its second file has failed
@@ -122,7 +122,7 @@ def test_files_are_listed_alike_by_python_and_by_hadoop(spark: SparkSession, tmp
     assert [file.name for file in list_files(spark, str(tmp_path))] == ["day=2013-01-01 05%3A00/a b.parquet"]
 
 
-def test_tables_and_sql_are_told_apart_by_their_rows(spark: SparkSession, tmp_path: Path) -> None:
+def test_table_and_sql_changes_are_detected_from_rows(spark: SparkSession, tmp_path: Path) -> None:
     """SQL makes features of earlier days, and knows a day's label only later."""
     for day in range(1, 6):
         put(tmp_path / f"day=2013010{day}/p.parquet", x=[day, 10 * day])
@@ -139,7 +139,7 @@ def test_tables_and_sql_are_told_apart_by_their_rows(spark: SparkSession, tmp_pa
     assert selected.rdd.getNumPartitions() == 1  # and not as many as a shuffle has
     source.close()
     put(tmp_path / "day=20130103/p.parquet", x=[3, 31])
-    changed = open_source(spark, lake).manifest("2013-01-04").against(seen)
+    changed = open_source(spark, lake).manifest("2013-01-04").diff(seen)
     assert (changed.new, changed.changed) == ((), ("2013-01-02", "2013-01-03"))
 
     orders = spark.createDataFrame([("2013-1-1", 1), ("20130102", 2), (None, 3)], "day string, x int")
@@ -207,7 +207,7 @@ def test_a_delta_table_is_read_at_its_version(spark: SparkSession, tmp_path: Pat
     assert rows(source.read(before, ["2013-01-01"]), "amount") == [(10,), (11,), (12,), (13,)]
     now = open_source(spark, lake).manifest("2013-01-31")
     assert (before.version, now.version) == ("0", "1")
-    assert now.against(before)[:2] == (("2013-01-02",), ("2013-01-01",))
+    assert now.diff(before)[:2] == (("2013-01-02",), ("2013-01-01",))
     assert rows(open_source(spark, lake).read(now, now.values), "day", "amount", "new") == [
         (date(2013, 1, 1), 10, None), (date(2013, 1, 1), 12, None), (date(2013, 1, 2), 20, 0.5),
         (date(2013, 1, 2), 21, 1.5),
@@ -218,7 +218,7 @@ def test_a_delta_table_is_read_at_its_version(spark: SparkSession, tmp_path: Pat
 
 
 def test_an_iceberg_table_is_read_at_its_snapshot(spark: SparkSession, tmp_path: Path) -> None:
-    """Columns that were renamed and added since, and a partition that was written anew."""
+    """Columns that were renamed and added since, and a partition that was written from_scratch."""
     catalogs = pytest.importorskip("pyiceberg.catalog")
     from pyiceberg.transforms import IdentityTransform
     from pyiceberg.types import DoubleType
@@ -245,7 +245,7 @@ def test_an_iceberg_table_is_read_at_its_snapshot(spark: SparkSession, tmp_path:
     table.append(pa.table({"amount": pa.array([4], pa.int64()), "day": days[2:], "new": [1.5]}))
     source = open_source(spark, lake)
     now = source.manifest("2013-01-31")
-    assert now.against(before)[:2] == ((), ("2013-01-02",))
+    assert now.diff(before)[:2] == ((), ("2013-01-02",))
     assert rows(source.read(now, now.values), "day", "amount", "new") == [
         (date(2013, 1, 1), 1, None), (date(2013, 1, 1), 2, None), (date(2013, 1, 2), 3, None),
         (date(2013, 1, 2), 4, 1.5),
@@ -265,3 +265,24 @@ def test_ten_thousand_partitions_are_listed_once(spark: SparkSession, tmp_path: 
     assert (len(seen.partitions), len(calls)) == (9001, 10_001)
     assert Manifest.from_json(json.loads(json.dumps(seen.to_json()))) == seen
     assert len(calls) == 10_001
+
+
+@pytest.mark.versions
+def test_braces_in_queries_and_partition_values_are_literal(spark: SparkSession, tmp_path: Path) -> None:
+    put(tmp_path / "day=d$%7Bx}e/p.parquet", s=["aa", "ab"])
+    sql = r"""SELECT day, s, '{lake} {{}} ${x}' AS text, r'${y}\d' AS raw -- it's {a comment}
+        FROM {lake} WHERE s RLIKE 'a{2}' AND day = :end"""
+    source = open_source(spark, LakeConfig("day", path=str(tmp_path), type="string", sql=sql))
+    df = source.read(source.manifest("d${x}e"), ["d${x}e"])
+    assert rows(df, "day", "s", "text", "raw") == [("d${x}e", "aa", "{lake} {{}} ${x}", r"${y}\d")]
+    source.close()
+
+
+def test_listing_skips_markers_and_documents_and_rejects_delta_tables(spark: SparkSession, tmp_path: Path) -> None:
+    put(tmp_path / "day=1/000000_0", x=[1])
+    for name in ("day=1_$folder$", "README", "README.md", "day=1/notes.txt", "day=1/shop=2_$folder$"):
+        (tmp_path / name).touch()
+    assert [file.name for file in list_files(spark, str(tmp_path))] == ["day=1/000000_0"]
+    delta_log(tmp_path, 0)
+    with pytest.raises(DataError, match=r'Set lake\.format = "delta"'):
+        list_files(spark, str(tmp_path))

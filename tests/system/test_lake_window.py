@@ -1,4 +1,4 @@
-"""The rows of a night over the flights that are shipped, counted by other means, and what checks say of them."""
+"""Row selection and data checks on the flights data, compared with counts from Arrow."""
 
 from __future__ import annotations
 
@@ -39,11 +39,15 @@ def keys(df: DataFrame) -> set[tuple[Any, ...]]:
 
 
 @pytest.mark.long
-def test_rows_are_trained_on_held_out_and_remembered(spark: SparkSession, flights: dict[str, tuple[int, int]]) -> None:
+def test_training_replay_and_holdout_rows_have_the_configured_sizes(
+    spark: SparkSession, flights: dict[str, tuple[int, int]]
+) -> None:
     def total(days: Iterable[str], what: int = 0) -> int:
         return sum(flights[day][what] for day in days)
 
-    settings = config('evaluation.slices=["flight"]', "evaluation.share=0.1", "window.replay=0.2", "window.first=20")
+    settings = config(
+        'evaluation.slices=["flight"]', "evaluation.holdout_fraction=0.1", "window.replay=0.2", "window.first=20"
+    )
     lake = LakeTable(settings, spark)
     seen = lake.manifest("2013-02-09")
     assert len(seen.partitions) == 40
@@ -59,7 +63,7 @@ def test_rows_are_trained_on_held_out_and_remembered(spark: SparkSession, flight
     assert report.rows == {day: total([day]) for day in window.train}
     assert rows.holdout.count() == total(window.holdout)
     now, before = (total(days, 1) / total(days) for days in (window.train, first.train))
-    assert f"late is missing in {now:.1%} of the rows, before in {before:.1%}." in report.warnings  # the blizzard
+    assert f"late is missing in {now:.1%} of the rows, up from {before:.1%}." in report.warnings  # the blizzard
 
     train, older = keys(rows.train), keys(rows.older)  # type: ignore[arg-type]
     new = {key for key in train if str(key[0]) in window.train}

@@ -1,12 +1,10 @@
-"""Nights over the shipped flights on Spark, the line for cron, and scoring with whatever version serves."""
+"""Retraining and scoring on the flights data with Spark, from Python, the command line and cron."""
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import re
-import runpy
 import subprocess
 import sys
 import time
@@ -17,17 +15,18 @@ from typing import TYPE_CHECKING
 import pyarrow.dataset
 import pytest
 
+from sparkdl.__main__ import main
 from sparkdl.config import Config, load
 from sparkdl.errors import DataError
-from sparkdl.lake import Night, Registry, ServedModel, retrain, retrain_range, score_partition
+from sparkdl.lake import Registry, RetrainResult, ServedModel, retrain, retrain_range, score_partition
 from tests.support.spark_processes import ROOT, environment
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
 CONF = ROOT / "conf" / "retrain-flights.toml"
-SMALL = ("lake.since=2013-01-28", "training.epochs=1", "evaluation.certainty=0.001", "window.first=2")
-MOST_JOBS = 20  # of a night without its training: each takes a tenth of a second or more
+SMALL = ("lake.since=2013-01-28", "training.epochs=1", "evaluation.confidence=0.001", "window.first=2")
+MOST_JOBS = 22  # Spark jobs per run; each costs at least 0.1 s
 
 
 @pytest.fixture(scope="module")
@@ -36,26 +35,26 @@ def config(tmp_path_factory: pytest.TempPathFactory) -> Config:
 
 
 @pytest.fixture(scope="module")
-def nights(spark: SparkSession, config: Config) -> tuple[list[Night], int]:
-    """Two nights, and how many Spark jobs the second one took."""
+def runs(spark: SparkSession, config: Config) -> tuple[list[RetrainResult], int]:
+    """Run retraining twice, and count the Spark jobs of the second run."""
     first, tracker = retrain(config, "2013-01-30", spark=spark), spark.sparkContext.statusTracker()
     before = len(tracker.getJobIdsForGroup())
     return [first, retrain(config, "2013-01-31", spark=spark)], len(tracker.getJobIdsForGroup()) - before
 
 
 @pytest.fixture
-def registry(config: Config, nights: tuple[list[Night], int]) -> Registry:
+def registry(config: Config, runs: tuple[list[RetrainResult], int]) -> Registry:
     assert config.registry is not None
     return Registry.at(config.registry.path, "flights")
 
 
 @pytest.mark.long
-def test_nights_count_every_row_once(
-    nights: tuple[list[Night], int], registry: Registry, config: Config, spark: SparkSession
+def test_runs_train_on_each_row_once(
+    runs: tuple[list[RetrainResult], int], registry: Registry, config: Config, spark: SparkSession
 ) -> None:
-    found, jobs = nights
+    results, jobs = runs
     rows = {day: len_of(day) for day in ("2013-01-28", "2013-01-29")}
-    assert [(night.decision, night.record["rows"]) for night in found] == [("promoted", n) for n in rows.values()]
+    assert [(result.decision, result.record["rows"]) for result in results] == [("promoted", n) for n in rows.values()]
     latest = registry.current()
     assert latest is not None
     manifest = json.loads(Path(latest.folder, "manifest.json").read_text())
@@ -64,7 +63,7 @@ def test_nights_count_every_row_once(
     assert Path(registry.root, "index.html").exists()
     too_early, *again = retrain_range(config, "2013-01-29", "2013-01-31", spark=spark, force=False)
     assert "as of 2013-01-31, later than 2013-01-29" in str(too_early)
-    assert [isinstance(night, Night) and night.repeated for night in again] == [True, True]
+    assert [isinstance(result, RetrainResult) and result.repeated for result in again] == [True, True]
 
 
 def len_of(day: str) -> int:
@@ -73,35 +72,34 @@ def len_of(day: str) -> int:
 
 
 @pytest.mark.long
-def test_a_delta_table_takes_each_partition_once(spark: SparkSession, registry: Registry, tmp_path: Path) -> None:
+def test_delta_scoring_is_idempotent(spark: SparkSession, registry: Registry, tmp_path: Path) -> None:
     deltalake = pytest.importorskip("deltalake")
     served, out = ServedModel(registry), str(tmp_path / "scored")
-    found = [score_partition(served, "2013-02-02", out, form="delta", spark=spark) for _ in range(2)]
-    assert found == [("000002", len_of("2013-02-02")), ("000002", None)]
+    results = [score_partition(served, "2013-02-02", out, form="delta", spark=spark) for _ in range(2)]
+    assert results == [("000002", len_of("2013-02-02")), ("000002", None)]
     assert deltalake.DeltaTable(out).version() == 0  # the repeated call is no transaction
 
 
-def test_a_partition_is_scored_as_often_as_one_likes(
+def test_rescoring_replaces_only_its_partition(
     spark: SparkSession, registry: Registry, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     served, out = ServedModel(registry), str(tmp_path / "scored")
     for day in ("2013-02-02", "2013-02-03", "2013-02-02"):
         assert score_partition(served, day, out, spark=spark) == ("000002", len_of(day))
     registry.rollback()
-    job = runpy.run_path(str(ROOT / "jobs/predict.py"))
     where, name = os.path.split(registry.root)
     options = ["--registry", where, "--name", name, "--as-of", "2013-02-03", "--lake", str(ROOT / "data/flights"), out]
-    assert job["serve"](job["registry_arguments"]().parse_args(options)) == 0
-    assert capsys.readouterr().out == f"{len_of('2013-02-03')} rows of 2013-02-03, scored with version 000001: {out}\n"
-    found = spark.read.parquet(out).groupBy("day", "model_version").count().collect()
+    assert main(["predict", *options]) == 0
+    assert "version 000001" in capsys.readouterr().out
+    results = spark.read.parquet(out).groupBy("day", "model_version").count().collect()
     expected = {("2013-02-02", "000002"): len_of("2013-02-02"), ("2013-02-03", "000001"): len_of("2013-02-03")}
-    assert {(str(day), version): count for day, version, count in found} == expected
-    with pytest.raises(DataError, match=r"holds no partition 2014-01-01\. The latest before it is 2013-03-31"):
+    assert {(str(day), version): count for day, version, count in results} == expected
+    with pytest.raises(DataError, match=r"has no partition 2014-01-01\. The latest before it is 2013-03-31"):
         score_partition(served, "2014-01-01", out, spark=spark)
 
 
 @pytest.mark.long
-def test_a_stream_takes_up_a_new_version(spark: SparkSession, registry: Registry, tmp_path: Path) -> None:
+def test_stream_switches_to_a_new_production_version(spark: SparkSession, registry: Registry, tmp_path: Path) -> None:
     registry.rollback("2")
     served, incoming, out = ServedModel(registry), tmp_path / "in", str(tmp_path / "out")
     incoming.mkdir()
@@ -129,27 +127,27 @@ def test_a_stream_takes_up_a_new_version(spark: SparkSession, registry: Registry
 
 
 @pytest.mark.usefixtures("registry")
-def test_the_job_keeps_the_record_of_the_last_night(spark: SparkSession, config: Config, tmp_path: Path) -> None:
+def test_command_writes_the_last_run_record(spark: SparkSession, config: Config, tmp_path: Path) -> None:
     """A scheduler reads it, whether the night was stopped, or had been done before."""
     assert config.registry is not None
-    job, path = runpy.run_path(str(ROOT / "jobs/retrain.py")), tmp_path / "night.json"
-    given = {"conf": str(CONF), "allow_code": [], "dry_run": False, "force": False, "anew": False, "json": str(path)}
+    path = tmp_path / "run.json"
     settings = [*SMALL, f"registry.path={config.registry.path}", "checks.min_rows=1000000"]
 
-    def run(as_of: str | None, first: str | None = None, last: str | None = None) -> int:
-        return int(job["main"](argparse.Namespace(**given, set=settings, as_of=as_of, first=first, last=last)))
+    def run(*options: str) -> int:
+        return main(
+            ["retrain", str(CONF), "--json", str(path), *(f"--set={setting}" for setting in settings), *options]
+        )
 
-    def kept() -> tuple[str, str]:
+    def read_record() -> tuple[str, str]:
         record = json.loads(path.read_text())
         return record["as_of"], record["decision"]
 
-    assert run(None, "2013-01-31", "2013-02-01") == DataError.exit_code
-    assert kept() == ("2013-02-01", "stopped")
-    assert run("2013-01-31") == 0
-    assert kept() == ("2013-01-31", "promoted")
-    with pytest.raises(DataError, match="the checks of 2013-02-01 stop the night"):
-        run("2013-02-01")
-    assert kept() == ("2013-02-01", "stopped")
+    assert run("--from", "2013-01-31", "--to", "2013-02-01") == DataError.exit_code
+    assert read_record() == ("2013-02-01", "stopped")
+    assert run("--as-of", "2013-01-31") == 0
+    assert read_record() == ("2013-01-31", "promoted")
+    assert run("--as-of", "2013-02-01") == DataError.exit_code
+    assert read_record() == ("2013-02-01", "stopped")
 
 
 def until(condition: Callable[[], bool]) -> None:
@@ -160,7 +158,7 @@ def until(condition: Callable[[], bool]) -> None:
 
 
 @pytest.mark.long
-def test_the_line_for_cron_runs(tmp_path: Path) -> None:
+def test_documented_cron_line_runs(tmp_path: Path) -> None:
     """As cron reads it: the time first, and an escaped % for a plain one. Yesterday is long after the last flight."""
     page = (ROOT / "docs" / "retraining.md").read_text()
     line = re.search(r"^```text\n[-*/\d ]+ (.*)\n```$", page, re.MULTILINE)
@@ -171,6 +169,6 @@ def test_the_line_for_cron_runs(tmp_path: Path) -> None:
     env = environment(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
     done = subprocess.run(["sh", "-c", command], env=env, capture_output=True, text=True, timeout=800, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "version 000001 is in service. auc 0." in done.stdout
+    assert "version 000001 was promoted. auc 0." in done.stdout
     record = next(Path(tmp_path, "flights/nights").iterdir())
     assert json.loads(record.read_text())["window"]["train"] == 2

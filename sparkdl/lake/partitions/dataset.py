@@ -1,117 +1,211 @@
-"""The lake of a configuration: what it holds, the rows of a night's window, and what the checks say of new ones."""
+"""Reading and verification of the rows that a retraining run trains and evaluates on."""
 
 from __future__ import annotations
 
+import logging
+import zlib
 from collections import Counter
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
+from pyspark import StorageLevel
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from sparkdl.config import Config
+from sparkdl.data import DataInfo
 from sparkdl.data.schema import check_columns
 from sparkdl.data.spark.columns import named_column
+from sparkdl.data.spark.errors import SPARK_ERRORS, spooling_error
 from sparkdl.data.spark.session import use_own_python
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.partitions.manifest import Manifest
-from sparkdl.lake.partitions.values import canonical
+from sparkdl.lake.partitions.values import normalize_value
 from sparkdl.lake.partitions.window import Window
 from sparkdl.lake.sources import open_source
-from sparkdl.lake.sources.columns import among, unit_hash
+from sparkdl.lake.sources.expressions import content_hash, in_partitions, unit_hash
+from sparkdl.lake.sources.files import FileSource
 from sparkdl.lake.validation.checks import CheckReport, check_rows
-from sparkdl.lake.validation.statistics import kinds_of, observe
+from sparkdl.lake.validation.statistics import group_columns, profile_rows
 
 __all__ = ["LakeTable", "WindowRows"]
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
 class WindowRows:
-    """The rows of a window, read when they are used; each has the partition column.
+    """Lazy DataFrames for one training window. Each includes the partition column.
 
-    fresh: of the new partitions, with all columns. train: what a version is trained on. holdout: what it is judged on.
-    older: of older partitions, rows that no version was ever trained on; None where there are none.
+    Attributes:
+        fresh: All rows and columns of the new and changed partitions, for the data checks.
+        train: Training rows.
+        holdout: Evaluation rows.
+        older: Held-out rows of older partitions, to measure forgetting, or None.
+        unsampled: All rows of the training and holdout partitions, to verify row counts.
     """
 
     fresh: DataFrame
     train: DataFrame
     holdout: DataFrame
     older: DataFrame | None
+    unsampled: DataFrame
 
 
 class LakeTable:
-    """The rows of [lake], as the other sections ask for them. What is kept for a night goes with the context."""
+    """The Spark implementation of `Lake`. As a context manager, it releases its cached rows on exit."""
 
     def __init__(self, config: Config, spark: SparkSession) -> None:
         if config.lake is None:
-            raise ConfigError("retraining needs the section [lake]: it says where the rows are.")
+            raise ConfigError("Retraining requires a [lake] section that says where the data is.")
         self._config, self._lake, spec = config, config.lake, config.data.spec
         self._columns = tuple(dict.fromkeys((*spec.read_columns, *config.evaluation.slices, config.lake.partition)))
         for name in config.checks.ranges:
             if name not in self._columns:
-                raise ConfigError(f"checks.ranges names {name!r}, which is not among {', '.join(self._columns)}.")
+                raise ConfigError(
+                    f"checks.ranges must name one of the columns {', '.join(self._columns)}; got {name!r}."
+                )
         use_own_python(spark)
-        self._source = open_source(spark, config.lake, self._columns)
+        self._source = open_source(spark, config.lake, self._columns, spec=spec)
+        self._cached: list[DataFrame] = []
+        # Fingerprints are comparable only over the same columns, so each starts with a hash of the column names.
+        self._hashed_columns = sorted({*spec.read_columns} - {config.lake.partition})
+        self._fingerprint_prefix = f"{zlib.crc32(repr(self._hashed_columns).encode()):08x}:"
 
     def manifest(self, until: str) -> Manifest:
-        """What there is up to this partition. Errors: DataError."""
         return self._source.manifest(until)
 
-    def rows(self, seen: Manifest, window: Window) -> WindowRows:
-        """The rows of a window.
+    def reconcile(self, seen: Manifest, trained: Manifest) -> Manifest:
+        if seen.kind != trained.kind:
+            return trained
+        current, rewritten = {p.value: p for p in seen.partitions}, {*seen.diff(trained).changed}
+        before = {
+            p.value: p.fingerprint for p in trained.partitions if p.fingerprint.startswith(self._fingerprint_prefix)
+        }
+        missing = {*trained.values} & current.keys() - before.keys()  # manifest format 1 had no fingerprints
+        if trained.version is not None:  # time travel, which works until the old files are vacuumed
+            before |= self._try_fingerprints(trained, missing & rewritten)
+        after = self._try_fingerprints(seen, rewritten & before.keys()) | self._try_fingerprints(
+            seen, missing - rewritten
+        )
+        unchanged = {value for value in after if value not in rewritten or after[value] == before[value]}
+        partitions = (
+            current[p.value]._replace(rows=p.rows, fingerprint=after[p.value]) if p.value in unchanged else p
+            for p in trained.partitions
+        )
+        return replace(trained, partitions=tuple(partitions))
 
-        Which rows are held out, and which are trained on again, follows from a hash of their key, or of the columns
-        that are read. It is the same every night for those held out, and another each night for those trained on again.
+    def rows(self, seen: Manifest, window: Window, *, info: DataInfo | None = None) -> WindowRows:
+        """Select the rows of a window by a hash of `data.key`, or of all model columns.
 
-        Errors: DataError for columns that are missing, files that are damaged or do not go together.
+        The held-out rows are the same in every run, while the replayed rows differ from run to run.
         """
-        window_config, evaluation, kind = self._config.window, self._config.evaluation, self._lake.type
-        train = self._read(seen, (*window.train, *window.replay))
+        if isinstance(self._source, FileSource):
+            self._source.info = info
+        fresh, read = self._open_window(seen, window)
+        train = read((*window.train, *window.replay))
         check_columns(self._columns, train.columns)
-        wanted = among(self._lake.partition, window.train, kind)
-        if window.replay:
-            again = self._chance(train, f"replay {seen.until}") < window_config.replay
-            wanted |= again  # of all that was read, these are the only others
-        fresh = _filled(self._source.read(seen, window.fresh), train)
-        held = _filled(self._read(seen, window.holdout), train)
-        older = _filled(self._read(seen, window.older), train) if window.older else None
+        holdout = _add_missing_columns(read(window.holdout), train)
+        older = _add_missing_columns(read(window.older), train) if window.older else None
         return WindowRows(
-            fresh,
-            train.where(wanted & (self._chance(train) >= evaluation.share)),
-            held.where(~among(self._lake.partition, window.known, kind) | self._unused(held)) if window.known else held,
-            None if older is None else older.where(self._unused(older)),
+            _add_missing_columns(fresh, train),
+            train.where((self._is_in(window.train) | self._is_replayed(train, seen)) & ~self._is_held_out(train)),
+            holdout.where(~self._is_in(window.known) | self._is_held_out(holdout)) if window.known else holdout,
+            None if older is None else older.where(self._is_held_out(older)),
+            read(sorted({*window.train, *window.holdout})),
         )
 
+    def verify(self, seen: Manifest, window: Window, rows: WindowRows) -> Manifest:
+        counts, fingerprints = self._measure(rows.unsampled)
+        values = {*window.train, *window.holdout}
+        expected = {p.value: p.rows for p in seen.partitions if p.value in values}
+        for value in sorted(values | counts.keys()):
+            if (listed := expected.get(value, 0)) not in (None, counts[value]):
+                raise DataError(
+                    f"Read {counts[value]:,} rows from partition {value}, but the lake's manifest lists {listed:,}. "
+                    "The data changed during the run, or lake.sql is not deterministic. Nothing was published."
+                )
+        partitions = (p._replace(fingerprint=fingerprints.get(p.value, "")) for p in seen.partitions)
+        return replace(seen, partitions=tuple(partitions))
+
     def check(self, rows: WindowRows, window: Window, before: Mapping[str, Any] | None) -> CheckReport:
-        """Read the new rows once, and hold them against the limits and the statistics of a version."""
         spec = self._config.data.spec
-        kinds = kinds_of(rows.fresh, spec, self._config.loss.target)
-        seen = observe(rows.fresh, self._lake.partition, kinds, spec.missing)
-        seen.rows = Counter({canonical(value, self._lake.type): count for value, count in seen.rows.items()})
-        return check_rows(seen, window.fresh, spec.label, self._config.checks, before)
+        kinds = group_columns(rows.fresh, spec, self._config.loss.target)
+        profile = profile_rows(rows.fresh, self._lake.partition, kinds, spec.missing)
+        profile.rows = Counter(
+            {normalize_value(value, self._lake.type): count for value, count in profile.rows.items()}
+        )
+        return check_rows(profile, window.fresh, spec.label, self._config.checks, before)
 
     def __enter__(self) -> LakeTable:
         return self
 
     def __exit__(self, *_: object) -> None:
+        while self._cached:
+            self._cached.pop().unpersist()
         self._source.close()
 
+    def _open_window(self, seen: Manifest, window: Window) -> tuple[DataFrame, Callable[[Collection[str]], DataFrame]]:
+        """Return the fresh rows and a function that selects partitions, caching sources that are costly to reread."""
+        is_text = isinstance(self._source, FileSource) and self._source.is_text
+        if seen.kind in ("files", "sql") and not is_text:  # query results are cached already
+            return self._source.read(seen, window.fresh), partial(self._read, seen)
+        complete = (*window.train, *window.holdout)
+        others = sorted({*complete, *window.replay, *window.older} - {*window.fresh})
+        if is_text:  # one read, so that all partitions get the same inferred types
+            df = self._source.read(seen, [*window.fresh, *others])
+            fresh, rest = df.where(self._is_in(window.fresh)), df.where(self._is_in(others))
+        else:
+            fresh, rest = self._source.read(seen, window.fresh), self._read(seen, others)
+        check_columns(self._columns, fresh.columns)
+        sampled = self._is_replayed(rest, seen) | (self._is_in(window.older) & self._is_held_out(rest))
+        rest = rest.where(self._is_in(complete) | sampled).select(*map(named_column, self._columns))
+        self._cached += [df.persist(StorageLevel.DISK_ONLY) for df in (fresh, rest)]
+        rows = fresh.select(*map(named_column, self._columns)).unionByName(rest)
+        return fresh, lambda values: rows.where(self._is_in(values))
+
     def _read(self, seen: Manifest, values: Collection[str]) -> DataFrame:
-        df = self._source.read(seen, values)
+        df = self._source.read(seen, values, columns=self._columns)
         return df.select(*(named_column(name) for name in self._columns if name in df.columns))
 
-    def _unused(self, df: DataFrame) -> Column:
-        """Which rows no version is trained on."""
-        return self._chance(df) < self._config.evaluation.share
+    def _measure(self, df: DataFrame) -> tuple[Counter[str], dict[str, str]]:
+        """Return each partition's row count and a fingerprint that is independent of row order and file layout."""
+        hashes = content_hash(df, self._hashed_columns).cast("decimal(38,0)")
+        groups = df.groupBy(F.trim(named_column(self._lake.partition).cast("string"))).agg(F.count("*"), F.sum(hashes))
+        try:
+            sums = {
+                normalize_value(str(value), self._lake.type): (count, total) for value, count, total in groups.collect()
+            }
+        except SPARK_ERRORS as e:
+            raise spooling_error(e) from e
+        fingerprints = {value: f"{self._fingerprint_prefix}{count}:{total}" for value, (count, total) in sums.items()}
+        return Counter({value: count for value, (count, _) in sums.items()}), fingerprints
 
-    def _chance(self, df: DataFrame, salt: str = "") -> Column:
+    def _try_fingerprints(self, manifest: Manifest, values: Collection[str]) -> dict[str, str]:
+        try:
+            return self._measure(self._read(manifest, sorted(values)))[1] if values else {}
+        except DataError as e:
+            log.warning("Comparing %d partitions by their files, because their rows cannot be read: %s", len(values), e)
+            return {}
+
+    def _is_in(self, values: Collection[str]) -> Column:
+        return in_partitions(self._lake.partition, values, self._lake.type)
+
+    def _is_held_out(self, df: DataFrame) -> Column:
+        return self._hash_rows(df) < self._config.evaluation.holdout_fraction
+
+    def _is_replayed(self, df: DataFrame, seen: Manifest) -> Column:
+        return self._hash_rows(df, f"replay {seen.until}") < self._config.window.replay
+
+    def _hash_rows(self, df: DataFrame, salt: str = "") -> Column:
         spec = self._config.data.spec
         return unit_hash(df, spec.key or spec.read_columns, salt)
 
 
-def _filled(df: DataFrame, like: DataFrame) -> DataFrame:
-    """The frame with all columns of another one; partitions that lack one have nulls there."""
+def _add_missing_columns(df: DataFrame, like: DataFrame) -> DataFrame:
+    """Add the columns of `like` that `df` lacks, filled with nulls."""
     for field in like.schema:
         if field.name not in df.columns:
             df = df.withColumn(field.name, F.lit(None).cast(field.dataType))

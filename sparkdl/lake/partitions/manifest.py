@@ -1,4 +1,4 @@
-"""What a lake holds at one moment, partition by partition, and what has changed between two of these."""
+"""Manifests, which list a lake's partitions at one point in time, and their differences."""
 
 from __future__ import annotations
 
@@ -7,21 +7,29 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any, NamedTuple
 
+from sparkdl._compat import check_format_version
 from sparkdl.config.retraining import PartitionType
 from sparkdl.errors import DataError
-from sparkdl.lake.partitions.values import canonical, typed
+from sparkdl.lake.partitions.values import normalize_value, parse_value
 
 __all__ = ["Changes", "Manifest", "Partition"]
 
-NAMED = 5  # partitions that a sentence lists
+FORMAT_VERSION = 2  # 2 added fingerprints
+MAX_LISTED = 5  # longer lists of partitions are abbreviated in messages
 
 
 class Partition(NamedTuple):
-    """One partition. value: the canonical text of its typed value.
+    """A manifest's entry for one partition.
 
-    digest: of the names, sizes and times of its files; of a table's or query's rows, their count and sum of hashes.
-    modified: when its newest file was written, ISO 8601 in UTC; empty where that is not known. rows: once read.
-    gone: whether it was trained on, and missing when a later version was.
+    Attributes:
+        value: Partition value in canonical form.
+        digest: Hash of the file names, sizes and times; for a Spark table or query, of the rows.
+        files: Number of data files.
+        bytes: Total size of the data files.
+        modified: Modification time of the newest file (ISO 8601, UTC), or "" if unknown.
+        rows: Number of rows, or None if unknown.
+        gone: Whether the partition was deleted from the lake after it was trained on.
+        fingerprint: Hash of the model's columns in all rows, which compaction does not change, or "" if unknown.
     """
 
     value: str
@@ -31,30 +39,36 @@ class Partition(NamedTuple):
     modified: str = ""
     rows: int | None = None
     gone: bool = False
+    fingerprint: str = ""
 
 
 class Changes(NamedTuple):
-    """Values of the partitions that are new, that are no longer as they were, and that are gone, each in order."""
+    """Sorted values of the partitions that were added, changed and removed between two manifests."""
 
     new: tuple[str, ...] = ()
     changed: tuple[str, ...] = ()
     removed: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        told = [
-            f"{len(values)} {name} ({_listed(values)})"
+        parts = [
+            f"{len(values)} {name} ({_format_values(values)})"
             for name, values in zip(self._fields, self, strict=True)
             if values
         ]
-        return f"partitions: {', '.join(told) or 'no change'}"
+        return f"partitions: {', '.join(parts) or 'no change'}"
 
 
 @dataclass(frozen=True)
 class Manifest:
-    """Partitions in the order of their typed values, each value once.
+    """The partitions of a lake, or those that a model version was trained on, sorted by value.
 
-    kind: of the source, such as "files". type: of the values. since, until: the first and the last value that were
-    looked for; None without a limit. version: snapshot of a Delta or Iceberg table.
+    Attributes:
+        kind: Source type: "files", "table", "sql", "delta" or "iceberg".
+        type: Type of the partition values.
+        partitions: One entry per value.
+        since: Lower bound of the listing, or None.
+        until: Upper bound of the listing, or None.
+        version: Delta version or Iceberg snapshot id, if any.
     """
 
     kind: str
@@ -65,78 +79,89 @@ class Manifest:
     version: str | None = None
 
     def __post_init__(self) -> None:
-        given = [p._replace(value=canonical(p.value, self.type, "a partition")) for p in self.partitions]
-        ordered = sorted(given, key=lambda p: self.order(p.value))
+        normalized = [p._replace(value=normalize_value(p.value, self.type, "a partition")) for p in self.partitions]
+        ordered = sorted(normalized, key=lambda p: self.order(p.value))
         for a, b in pairwise(ordered):
             if a.value == b.value:
-                raise DataError(f"a manifest holds a partition once; {a.value} stands in it twice.")
+                raise DataError(f"Partition values must be unique, but {a.value} appears twice in the manifest.")
         object.__setattr__(self, "partitions", tuple(ordered))
 
     @property
     def values(self) -> tuple[str, ...]:
-        """The values of all partitions, in order."""
+        """The partition values in ascending order."""
         return tuple(p.value for p in self.partitions)
 
     def order(self, value: str) -> Any:
-        """What values are sorted by: a date, a time, an integer or a string."""
-        return typed(value, self.type)
+        """Return the sort key of a partition value: a date, datetime, integer or string."""
+        return parse_value(value, self.type)
 
-    def against(self, older: Manifest | None) -> Changes:
-        """What is different from an older manifest; what that one has outside this one's limits is not gone.
+    def diff(self, older: Manifest | None) -> Changes:
+        """Find the partitions that were added, changed or removed since an older manifest.
 
-        What that one knows to be gone already is not told again. Digests of another kind of source are not comparable.
+        A partition does not count as removed if it is outside this manifest's range or was already marked `gone`.
+        Digests from different source types are not comparable, so then no partition counts as changed.
         """
-        alike = older is not None and older.kind == self.kind
+        comparable = older is not None and older.kind == self.kind
         before = {} if older is None else {p.value: p.digest for p in older.partitions}
         now = {p.value: p.digest for p in self.partitions}
         known_gone = {p.value for p in older.partitions if p.gone} if older else set()
+        fingerprints = {(p.value, p.fingerprint) for p in older.partitions if p.fingerprint} if older else set()
+        before |= {p.value: p.digest for p in self.partitions if (p.value, p.fingerprint) in fingerprints}
         return Changes(
             tuple(value for value in now if value not in before),
-            tuple(value for value, digest in now.items() if alike and before.get(value, digest) != digest),
+            tuple(value for value, digest in now.items() if comparable and before.get(value, digest) != digest),
             tuple(v for v in before if v not in now and v not in known_gone and self._covers(v)),
         )
 
-    def counted(self, rows: Mapping[str, int]) -> Manifest:
-        """The same with the rows of these partitions."""
+    def with_row_counts(self, rows: Mapping[str, int]) -> Manifest:
+        """Return a copy with the given row counts, keyed by partition value."""
         return replace(self, partitions=tuple(p._replace(rows=rows.get(p.value, p.rows)) for p in self.partitions))
 
     def plus(self, newer: Manifest, values: Collection[str]) -> Manifest:
-        """The partitions of this manifest, which a version was trained on, and of a newer one those that its heir was.
+        """Build a child version's manifest by adding the partitions `values` of `newer` to this one.
 
-        What stands in both is as the newer one has it, with the rows that are known of it. What is gone stays, since
-        the weights still know it.
+        Partitions that were deleted from the lake stay listed and are marked `gone`, since the weights still reflect
+        them.
         """
         wanted, rows = {*values}, {(p.value, p.digest): p.rows for p in self.partitions}
-        found = (p for p in newer.partitions if p.value in wanted)
-        taken = {p.value: p._replace(rows=rows.get(p[:2]) if p.rows is None else p.rows) for p in found}
-        if missing := wanted - taken.keys():
-            raise DataError(f"these partitions do not stand in the manifest: {_listed(sorted(missing))}.")
-        there = {*newer.values}
+        selected = (p for p in newer.partitions if p.value in wanted)
+        added = {p.value: p._replace(rows=rows.get(p[:2]) if p.rows is None else p.rows) for p in selected}
+        if missing := wanted - added.keys():
+            raise DataError(f"These partitions are not in the manifest: {_format_values(sorted(missing))}.")
+        present = {*newer.values}
         kept = (
-            p._replace(gone=p.value not in there and (p.gone or newer._covers(p.value)))
+            p._replace(gone=p.value not in present and (p.gone or newer._covers(p.value)))
             for p in self.partitions
-            if p.value not in taken
+            if p.value not in added
         )
-        return replace(newer, partitions=(*kept, *taken.values()))
+        return replace(newer, partitions=(*kept, *added.values()))
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values; a partition is a list in the order of its fields."""
+        """Convert the manifest to a JSON-compatible dict, with each partition as a list of its fields."""
         limits = {"since": self.since, "until": self.until, "version": self.version}
-        return {"kind": self.kind, "type": self.type, **limits, "partitions": [list(p) for p in self.partitions]}
+        return {
+            "format_version": FORMAT_VERSION,
+            "kind": self.kind,
+            "type": self.type,
+            **limits,
+            "partitions": [list(p) for p in self.partitions],
+        }
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> Manifest:
-        """What `to_json` gave."""
-        return cls(**{**data, "partitions": tuple(Partition(*p) for p in data["partitions"])})
+        """Restore a manifest from `to_json` output, raising ModelFormatError if its format is too new."""
+        check_format_version(data, FORMAT_VERSION, "manifest.json")
+        partitions = tuple(Partition(*fields) for fields in data["partitions"])
+        return cls(data["kind"], data["type"], partitions, data["since"], data["until"], data["version"])
 
     def _covers(self, value: str) -> bool:
-        """Whether the value lies within the limits."""
-        here = self.order(value)
-        after = self.since is None or here >= self.order(self.since)
-        return after and (self.until is None or here <= self.order(self.until))
+        """Return whether a partition value is between `since` and `until`."""
+        key = self.order(value)
+        after = self.since is None or key >= self.order(self.since)
+        return after and (self.until is None or key <= self.order(self.until))
 
 
-def _listed(values: Iterable[str]) -> str:
-    """A few of the values; the last ones where there are many."""
+def _format_values(values: Iterable[str]) -> str:
+    """Format partition values for a message, showing only the first and last of a long list."""
     names = list(values)
-    return ", ".join(names) if len(names) <= NAMED else f"{names[0]} ... {names[-1]}"
+    return ", ".join(names) if len(names) <= MAX_LISTED else f"{names[0]} ... {names[-1]}"

@@ -1,4 +1,4 @@
-"""Values of partitions, compared by their declared type: `06` and `6` are one integer, and two strings."""
+"""Parsing of partition values by their declared type, so that `06` and `6` are the same integer."""
 
 from __future__ import annotations
 
@@ -7,34 +7,35 @@ from datetime import date, datetime
 
 from sparkdl.config.retraining import PartitionType
 from sparkdl.errors import DataError
+from sparkdl.versions import parse_datetime
 
-__all__ = ["canonical", "typed"]
+__all__ = ["normalize_value", "parse_value"]
 
 DATE = re.compile(r"(\d{4})-(\d{1,2})-(\d{1,2})|(\d{4})(\d\d)(\d\d)")
-WHOLE = re.compile(r"[+-]?\d+")
+INTEGER = re.compile(r"[+-]?\d+")
 EXAMPLES = {"date": "2013-02-01", "timestamp": "2013-02-01 05:00:00", "int": "6", "string": "a"}
 
 
-def typed(text: str, kind: PartitionType, what: str = "the value") -> date | datetime | int | str:
-    """The value that a text stands for. Errors: DataError naming `what` where it stands for none of that type."""
+def parse_value(text: str, kind: PartitionType, what: str = "the value") -> date | datetime | int | str:
+    """Parse a partition value as type `kind`. If it is invalid, raise a DataError that calls it `what`."""
     text = text.strip()
     try:
         if kind == "date" and (match := DATE.fullmatch(text)):
             year, month, day = (int(part) for part in match.groups() if part)
             return date(year, month, day)
-        if kind == "timestamp" and (moment := datetime.fromisoformat(text)).tzinfo is None:
+        if kind == "timestamp" and (moment := parse_datetime(text)).tzinfo is None:
             return moment
-        if kind == "int" and WHOLE.fullmatch(text):
+        if kind == "int" and INTEGER.fullmatch(text):
             return int(text)
         if kind == "string" and text:
             return text
     except ValueError:
         pass
     raise DataError(
-        f'{what} must be of lake.type "{kind}", such as {EXAMPLES[kind]}; got {text!r}. Correct it, or lake.type.'
+        f'{what} must be of lake.type "{kind}", such as {EXAMPLES[kind]}; got {text!r}. Fix the value or the type.'
     )
 
 
-def canonical(text: str, kind: PartitionType, what: str = "the value") -> str:
-    """The one text that stands for a value: of `2013-2-1` and `20130201` it is `2013-02-01`. Errors: as `typed`."""
-    return str(typed(text, kind, what))
+def normalize_value(text: str, kind: PartitionType, what: str = "the value") -> str:
+    """Normalize a partition value: `2013-2-1` and `20130201` become `2013-02-01`. Raise DataError if invalid."""
+    return str(parse_value(text, kind, what))

@@ -1,4 +1,4 @@
-"""Which partitions a night trains on, replays and judges on: pure functions of two manifests."""
+"""Selection of the partitions that a retraining run trains on, replays and evaluates on."""
 
 from __future__ import annotations
 
@@ -11,19 +11,22 @@ from sparkdl.lake.partitions.manifest import Changes, Manifest
 
 __all__ = ["Window", "plan_window"]
 
-OLDER = 10  # partitions on which forgetting is watched
+OLDER = 10  # maximum number of older partitions used to measure forgetting
 
 
 @dataclass(frozen=True)
 class Window:
-    """Values of partitions, in order, by what a night does with them.
+    """The partitions of a retraining run by role, as sorted values.
 
-    train: read whole, save for the share of rows that is never trained on. fresh: those of them that no version has
-    seen as they are now; the rest is `lookback`. replay: older ones, of which a share of the rows is trained on again.
-    holdout: trained on by neither version, and judged on. older: a few of the partitions that are not trained on whole,
-    whose rows that are never trained on show what was forgotten. changes: since the version in service was trained.
-    late: the fresh ones that are new, and older than some that it was trained on. known: those to judge on that either
-    version was trained on after all; of them only rows count that no version is ever trained on.
+    Attributes:
+        train: Partitions trained on in full, apart from held-out rows: `fresh` plus the lookback.
+        fresh: New or changed partitions.
+        replay: Older partitions, of which a sample is trained on again.
+        holdout: Partitions to evaluate on.
+        older: Older partitions whose held-out rows measure forgetting.
+        changes: Differences between the lake and the parent version's manifest.
+        late: New partitions that sort before one that was already trained on.
+        known: Holdout partitions that either version was trained on. Only their held-out rows are evaluated.
     """
 
     train: tuple[str, ...]
@@ -36,19 +39,19 @@ class Window:
     known: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        replay = f", replay a share of {_span(self.replay)}" if self.replay else ""
-        return f"train on {_span(self.train)}{replay}, judge on {_span(self.holdout)}"
+        replay = f", replay a sample of {_format_range(self.replay)}" if self.replay else ""
+        return f"train on {_format_range(self.train)}{replay}, evaluate on {_format_range(self.holdout)}"
 
     @property
     def notices(self) -> tuple[str, ...]:
-        """A sentence for each way in which the lake's past is not as it was."""
+        """Warnings about late, changed and deleted partitions."""
         _, changed, removed = self.changes
-        told = (
-            ("{} came late.", self.late),
-            ("{} changed since the version in service was trained, and counts as new.", changed),
-            ("{} is gone. The version in service was trained on it, and what it has learnt there stays.", removed),
+        templates = (
+            ("{} arrived late.", self.late),
+            ("{} changed after it was trained on, and will be trained on again.", changed),
+            ("{} was deleted from the lake, but the production version was already trained on it.", removed),
         )
-        return tuple(text.format(_listed(values)) for text, values in told if values)
+        return tuple(text.format(_format_subject(values)) for text, values in templates if values)
 
 
 def plan_window(
@@ -58,69 +61,72 @@ def plan_window(
     champion: Manifest | None,
     rival: Manifest | None = None,
 ) -> Window:
-    """Returns the window of a night on which the source holds `seen`.
+    """Choose the partitions for a retraining run.
 
-    champion: what the version in service was trained on, cumulative over its ancestors; None for the first version.
-    rival: the same of the version to be replaced, where training goes on from another one, or anew.
+    Args:
+        config: Lookback and replay settings.
+        evaluation: Holdout settings.
+        seen: The lake's current partitions.
+        champion: Partitions that the parent version and its ancestors were trained on, or None without a parent.
+        rival: Partitions that the production version was trained on, if it is not the parent.
 
-    Errors: DataError where there is nothing new to train on.
+    Raises:
+        DataError: If there is no new data to train on, or no unseen data to evaluate on.
     """
-    changes = seen.against(champion)
+    changes = seen.diff(champion)
     known = () if champion is None else champion.values
-    if known and config.first:  # what the first version was not given is no news
+    if known and config.first:  # partitions before the first version's window are not late arrivals
         changes = changes._replace(new=tuple(v for v in changes.new if seen.order(v) >= seen.order(known[0])))
-    held = _latest(changes.new, evaluation.holdout)
-    fresh = sorted((*(v for v in changes.new if v not in held), *changes.changed), key=seen.order)
+    held_out = _take_last(changes.new, evaluation.holdout)
+    fresh = sorted((*(v for v in changes.new if v not in held_out), *changes.changed), key=seen.order)
     if champion is None and config.first:
-        fresh = [*_latest(fresh, config.first)]
+        fresh = [*_take_last(fresh, config.first)]
     if not fresh:
-        raise DataError(_nothing(seen, champion, held))
+        raise DataError(_explain_no_data(seen, champion, held_out))
     trained, now = {*known}, {*fresh}
     old = [value for value in seen.values if value in trained and value not in now]
-    again = _latest(old, config.lookback)
+    again = _take_last(old, config.lookback)
     rest = tuple(value for value in old if value not in again)
-    replay, older = rest if config.replay else (), _spread(rest) if evaluation.share else ()
+    replay, older = rest if config.replay else (), _sample_evenly(rest) if evaluation.holdout_fraction else ()
     train = tuple(sorted((*fresh, *again), key=seen.order))
     late = tuple(v for v in fresh if v in changes.new and known and seen.order(v) < seen.order(known[-1]))
-    holdout, both = held or tuple(fresh), {*train, *replay, *known, *(() if rival is None else rival.values)}
-    judged = tuple(v for v in holdout if v in both)
-    if judged == holdout and not evaluation.share:
+    holdout, used = held_out or tuple(fresh), {*train, *replay, *known, *(() if rival is None else rival.values)}
+    overlap = tuple(v for v in holdout if v in used)
+    if overlap == holdout and not evaluation.holdout_fraction:
         raise DataError(
-            f"{_span(holdout)} would be all to judge on, and a version was trained on it. Wait for a new one, or let "
-            "evaluation.share hold out rows of every partition."
+            f"No unseen rows to evaluate on: {_format_range(holdout)} is also used for training. Wait for a new "
+            "partition, or set evaluation.holdout_fraction above 0."
         )
-    return Window(train, tuple(fresh), replay, holdout, older, changes, late, judged)
+    return Window(train, tuple(fresh), replay, holdout, older, changes, late, overlap)
 
 
-def _latest(values: Sequence[str], count: int) -> tuple[str, ...]:
-    """The last ones, so many at most."""
+def _take_last(values: Sequence[str], count: int) -> tuple[str, ...]:
+    """Return the last `count` values."""
     return tuple(values[max(0, len(values) - count) :])
 
 
-def _spread(values: tuple[str, ...]) -> tuple[str, ...]:
-    """At most OLDER of the values, evenly spread."""
+def _sample_evenly(values: tuple[str, ...]) -> tuple[str, ...]:
+    """Pick at most OLDER evenly spaced values."""
     count = min(OLDER, len(values))
     return tuple(values[(2 * i + 1) * len(values) // (2 * count)] for i in range(count))
 
 
-def _nothing(seen: Manifest, champion: Manifest | None, held: tuple[str, ...]) -> str:
-    """Why there is nothing to train on, and what helps."""
+def _explain_no_data(seen: Manifest, champion: Manifest | None, held_out: tuple[str, ...]) -> str:
+    """Build the error message for a run that has nothing to train on."""
     until = "" if seen.until is None else f" up to {seen.until}"
     if not seen.partitions:
-        return f"the lake holds no partition{until}. Check lake.path, lake.partition and the date."
-    kept = f", of which {_span(held)} {'is' if len(held) == 1 else 'are'} held out to judge on" if held else ""
-    if champion is None:
-        return f"the lake holds {_span(seen.values)}{until}{kept}: nothing is left to train on. Wait for more data."
-    return f"nothing is new{until} since the version in service was trained{kept}. Wait for more data."
+        return f"The lake has no partitions{until}. Check lake.path, lake.partition and the date."
+    reserved = f", apart from {_format_range(held_out)}, reserved for evaluation" if held_out else ""
+    return f"No {'' if champion is None else 'new '}data to train on{until}{reserved}. Wait for more partitions."
 
 
-def _listed(values: tuple[str, ...]) -> str:
-    """A sentence's subject: one partition, or several as one."""
-    return f"partition {values[0]}" if len(values) == 1 else f"each of {_span(values)}"
+def _format_subject(values: tuple[str, ...]) -> str:
+    """Format partitions as the singular subject of a sentence."""
+    return f"partition {values[0]}" if len(values) == 1 else f"each of {_format_range(values)}"
 
 
-def _span(values: tuple[str, ...]) -> str:
-    """How many, from where to where."""
+def _format_range(values: tuple[str, ...]) -> str:
+    """Format partitions as a count and range, such as "3 partitions (1 to 3)"."""
     if len(values) < 2:
         return f"partition {values[0]}" if values else "nothing"
     return f"{len(values)} partitions ({values[0]} to {values[-1]})"

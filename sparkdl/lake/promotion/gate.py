@@ -1,4 +1,4 @@
-"""Whether a new version takes the place of the one in service: both on the same rows, and the rules that decide."""
+"""The promotion gate: compares a candidate with the production version on the same rows."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
 from sparkdl.config.retraining import EvaluationConfig
 from sparkdl.errors import DataError
-from sparkdl.lake.promotion.scores import BUCKETS, Scores, scores_of
+from sparkdl.lake.promotion.scores import BUCKETS, Scores, accumulate_scores
 from sparkdl.train import Metric
 from sparkdl.train.callbacks.monitor import direction
 from sparkdl.train.metrics import LogLoss, MeanSquaredError
 
-__all__ = ["Score", "Verdict", "challenge", "decide"]
+__all__ = ["Score", "Verdict", "apply_promotion_rules", "evaluate_candidate"]
 
-DRAWS = 1000  # of a bootstrap
+DRAWS = 1000  # bootstrap resamples
 INTERVAL = (0.025, 0.975)
-FEWEST = 10  # rows that a version may be judged on
-NAMED = 3  # slices that a sentence lists
+MIN_ROWS = 10  # minimum number of evaluation rows for replacing a version
+MAX_LISTED = 3  # slices listed in a message
 
-Figure = Callable[[int, Array], float | None]  # (model, its sums) -> the metric
+MetricFunction = Callable[[int, Array], float | None]  # (model index, accumulated sums) -> metric value
 
 
 class Score(NamedTuple):
-    """The metric over some rows: of the new version and of the one in service, None where there is none."""
+    """A metric on the same `rows` for the candidate (`challenger`) and, if any, the production version."""
 
     rows: int
     challenger: float
@@ -38,12 +38,18 @@ class Score(NamedTuple):
 
 @dataclass(frozen=True)
 class Verdict:
-    """What came of a comparison.
+    """The result of comparing a candidate with the production version.
 
-    reasons: why the new version must not serve; empty where it may. gain: by how much it is better, whichever way the
-    metric is better; interval: where 95 % of the bootstrap's gains lie; certainty: share of them that are not below
-    -margin. older: on rows of older partitions that no version was trained on. slices: by "column = value".
-    unknown: rows that count nowhere, because neither version knows their label.
+    Attributes:
+        metric: Name of the metric.
+        score: Metric values on the holdout rows.
+        gain: Improvement over production. Positive is better, whatever the metric's direction.
+        interval: 95% bootstrap interval of the gain.
+        certainty: Fraction of bootstrap gains that are at least `-margin`.
+        older: Metric values on held-out rows of older partitions.
+        slices: Metric values by slice, keyed as "column = value".
+        unknown: Number of rows skipped because neither version knows their label.
+        reasons: Why the candidate must not be promoted. Empty if it passes.
     """
 
     metric: str
@@ -62,12 +68,12 @@ class Verdict:
             return f"{self.metric} {new:.4g} on {rows:,} rows"
         low, high = self.interval
         return (
-            f"{self.metric} {new:.4g}, before {old:.4g}, on {rows:,} rows: {_better(self.gain)} "
-            f"(95 % interval: {_better(low)} to {_better(high)})"
+            f"{self.metric} {new:.4g}, previously {old:.4g}, on {rows:,} rows: {_format_gain(self.gain)} "
+            f"(95% interval: {_format_gain(low)} to {_format_gain(high)})"
         )
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values."""
+        """Convert the verdict to a JSON-compatible dict."""
         return asdict(self) | {
             "score": self.score._asdict(),
             "older": self.older and self.older._asdict(),
@@ -75,96 +81,114 @@ class Verdict:
         }
 
 
-def challenge(
+def evaluate_candidate(
     challenger: TrainedModel, champion: TrainedModel | None, holdout: Any, older: Any, config: EvaluationConfig
 ) -> Verdict:
-    """Hold a new version against the one in service, None for the first, on rows that neither was trained on.
+    """Evaluate a candidate and the production model in one pass, and apply the promotion rules.
 
-    holdout, older: labelled rows, as `TrainedModel.evaluate` takes them, read in one pass; older may be None.
+    Args:
+        challenger: The candidate.
+        champion: The production model, or None for the first version.
+        holdout: Labeled DataFrame or Arrow table that neither model was trained on.
+        older: Held-out rows of older partitions, or None.
+        config: Metric and promotion rules.
 
-    Errors: DataError where there are no rows to judge on, ConfigError for a metric that does not fit.
+    Raises:
+        DataError: If the metric cannot be computed on the holdout rows.
+        ConfigError: If the metric does not suit the models.
     """
     models = [challenger] if champion is None else [challenger, champion]
-    metric = config.metric or _usual(challenger)
-    (found, *rest), figure = scores_of(models, metric, [holdout] if older is None else [holdout, older], config.slices)
-    score = _score(found.buckets.sum(axis=1), figure)
-    if score is None and (rows := int(found.buckets[0, :, 2].sum())):
+    metric = config.metric or _default_metric(challenger)
+    (scores, *rest), compute_metric = accumulate_scores(
+        models, metric, [holdout] if older is None else [holdout, older], config.slices
+    )
+    score = _compute_score(scores.buckets.sum(axis=1), compute_metric)
+    if score is None and (rows := int(scores.buckets[0, :, 2].sum())):
         raise DataError(
-            f"the {rows:,} rows to judge on tell no {metric.name}: all have the same label. Check the latest "
-            "partitions, or hold out more of them (evaluation.holdout)."
+            f"{metric.name} is undefined because all {rows:,} holdout rows have the same label. Check the latest "
+            "partitions, or increase evaluation.holdout."
         )
     if score is None:
         raise DataError(
-            "there are no rows to judge on: none is held out, or has a label that a version knows "
-            f"({found.unknown:,} have others). Check evaluation.holdout and the latest partitions."
+            f"There are no usable holdout rows ({scores.unknown:,} have a label that neither version knows). Check "
+            "evaluation.holdout and the latest partitions."
         )
-    past = _score(rest[0].buckets.sum(axis=1), figure) if rest else None
-    gains = None if champion is None else _gains(found, figure, direction(metric.name))
-    slices = {f"{name} = {value}": _score(sums, figure) for (name, value), sums in sorted(found.slices.items())}
-    judged = {name: part for name, part in slices.items() if part is not None}
-    return decide(Verdict(metric.name, score, older=past, slices=judged, unknown=found.unknown), gains, config)
+    past = _compute_score(rest[0].buckets.sum(axis=1), compute_metric) if rest else None
+    gains = None if champion is None else _bootstrap_gains(scores, compute_metric, direction(metric.name))
+    slices = {
+        f"{name} = {value}": _compute_score(sums, compute_metric)
+        for (name, value), sums in sorted(scores.slices.items())
+    }
+    defined = {name: part for name, part in slices.items() if part is not None}
+    return apply_promotion_rules(
+        Verdict(metric.name, score, older=past, slices=defined, unknown=scores.unknown), gains, config
+    )
 
 
-def decide(found: Verdict, gains: Array | None, config: EvaluationConfig) -> Verdict:
-    """The figures with what follows from them. gains: by how much the new version is better in each resample."""
-    better, score, reasons = direction(found.metric), found.score, []
+def apply_promotion_rules(verdict: Verdict, gains: Array | None, config: EvaluationConfig) -> Verdict:
+    """Apply the promotion rules to measured scores. `gains` holds the improvement in each bootstrap resample."""
+    sign, score, reasons = direction(verdict.metric), verdict.score, []
     if not math.isfinite(score.challenger):
-        return replace(found, reasons=(f"its {found.metric} is {score.challenger}",))
-    if score.champion is not None and score.rows < FEWEST:
-        reasons.append(f"{score.rows:,} row{'s are' if score.rows > 1 else ' is'} too few to judge on")
+        return replace(verdict, reasons=(f"its {verdict.metric} is {score.challenger}",))
+    if score.champion is not None and score.rows < MIN_ROWS:
+        reasons.append(f"the holdout must have at least {MIN_ROWS} rows, but has {score.rows}")
     if gains is not None and len(gains) and score.champion is not None:
         low, high = np.quantile(gains, INTERVAL)
         certainty = float((gains >= -config.margin).mean())
-        gain = better * (score.challenger - score.champion)
-        found = replace(found, gain=gain, interval=(float(low), float(high)), certainty=certainty)
-        if certainty < config.certainty:
+        gain = sign * (score.challenger - score.champion)
+        verdict = replace(verdict, gain=gain, interval=(float(low), float(high)), certainty=certainty)
+        if certainty < config.confidence:
             than = f"worse by more than {config.margin:g}" if config.margin else "worse"
             reasons.append(f"it is {than} with a probability of {1 - certainty:.0%}")
     below = [
         f"{name} ({part.challenger:.4g} on {part.rows:,} rows)"
-        for name, part in found.slices.items()
-        if config.floor is not None and part.rows >= config.least and _sinks(part, config.floor, better)
+        for name, part in verdict.slices.items()
+        if config.floor is not None and part.rows >= config.min_slice_rows and _violates_floor(part, config.floor, sign)
     ]
     if below:
-        more = f" and {len(below) - NAMED} more" if len(below) > NAMED else ""
-        reasons.append(f"its {found.metric} misses the floor {config.floor:g} for {', '.join(below[:NAMED])}{more}")
-    if found.older is not None and found.older.champion is not None and config.forgetting is not None:
-        lost = better * (found.older.champion - found.older.challenger)
+        more = f" and {len(below) - MAX_LISTED} more" if len(below) > MAX_LISTED else ""
+        reasons.append(
+            f"its {verdict.metric} misses the floor {config.floor:g} for {', '.join(below[:MAX_LISTED])}{more}"
+        )
+    if verdict.older is not None and verdict.older.champion is not None and config.forgetting is not None:
+        lost = sign * (verdict.older.champion - verdict.older.challenger)
         if not lost <= config.forgetting:
-            reasons.append(f"it has forgotten: its {found.metric} on older partitions is worse by {lost:.2g}")
-    return replace(found, reasons=tuple(reasons))
+            reasons.append(f"its {verdict.metric} on older partitions is worse by {lost:.2g}")
+    return replace(verdict, reasons=tuple(reasons))
 
 
-def _sinks(part: Score, floor: float, better: int) -> bool:
-    """Whether the new version misses the floor, and not just as the one in service does."""
-    fallen = part.champion is None or better * (part.challenger - part.champion) < 0
-    return better * (part.challenger - floor) < 0 and fallen
+def _violates_floor(part: Score, floor: float, sign: int) -> bool:
+    """Return whether the candidate misses the floor on a slice and is also worse than production there."""
+    regressed = part.champion is None or sign * (part.challenger - part.champion) < 0
+    return sign * (part.challenger - floor) < 0 and regressed
 
 
-def _better(gain: float) -> str:
-    """A difference in words, as metrics are better in one direction or the other."""
+def _format_gain(gain: float) -> str:
+    """Format a gain as "0.01 better" or "0.01 worse"."""
     return f"{abs(gain):.2g} {'better' if gain > 0 else 'worse'}" if gain else "no difference"
 
 
-def _usual(model: TrainedModel) -> Metric:
+def _default_metric(model: TrainedModel) -> Metric:
     values = model.model.loss.target == "values" and not model.model.loss.from_logits
     return MeanSquaredError() if values else LogLoss()
 
 
-def _score(sums: Array, figure: Figure) -> Score | None:
-    """The figures that sums (models, size) amount to; None for rows without weight."""
-    found = [figure(model, part) for model, part in enumerate(sums)]
-    return None if found[0] is None else Score(int(sums[0, 2]), found[0], *found[1:])
+def _compute_score(sums: Array, compute_metric: MetricFunction) -> Score | None:
+    """Compute each model's metric from its sums (models, size). Return None if the metric is undefined."""
+    values = [compute_metric(model, part) for model, part in enumerate(sums)]
+    return None if values[0] is None else Score(int(sums[0, 2]), values[0], *values[1:])
 
 
-def _gains(found: Scores, figure: Figure, better: int) -> Array:
-    """By how much the first model is better than the second in each resample of the buckets (DRAWS,).
+def _bootstrap_gains(scores: Scores, compute_metric: MetricFunction, sign: int) -> Array:
+    """Bootstrap the first model's improvement over the second, giving up to DRAWS values.
 
-    Whole buckets are drawn with replacement, the same ones for both models (the bootstrap of Efron 1979 over groups of
-    rows), so it takes their sums and no rows.
+    This is a paired cluster bootstrap (Efron 1979): hash buckets are drawn with replacement, the same for both models,
+    so only the per-bucket sums are needed.
     """
     draws = np.random.default_rng(0).multinomial(BUCKETS, np.full(BUCKETS, 1 / BUCKETS), DRAWS)
-    new, old = ([figure(model, sums) for sums in draws @ buckets] for model, buckets in enumerate(found.buckets))
+    new, old = (
+        [compute_metric(model, sums) for sums in draws @ buckets] for model, buckets in enumerate(scores.buckets)
+    )
     pairs = [(a, b) for a, b in zip(new, old, strict=True) if a is not None and b is not None]
-    gains: Array = better * np.array([a - b for a, b in pairs])
+    gains: Array = sign * np.array([a - b for a, b in pairs])
     return gains

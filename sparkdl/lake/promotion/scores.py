@@ -1,10 +1,10 @@
-"""Several models over the same labelled rows in one pass: sums of a metric, from which figures and intervals follow."""
+"""Single-pass evaluation of several models, accumulating metric sums by hash bucket and by slice."""
 
 from __future__ import annotations
 
 import functools
+import json
 import math
-import pickle
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -31,22 +31,28 @@ from sparkdl.data.spark.columns import Groups, bundled, named_column, restored
 from sparkdl.data.spark.materialize import packing_of
 from sparkdl.data.spark.session import parallelism
 from sparkdl.errors import ConfigError
+from sparkdl.storage.tensors import pack, unpack
 from sparkdl.train import Metric, MetricSet
 
-__all__ = ["BUCKETS", "Scores", "check_comparable", "scores_of"]
+__all__ = ["BUCKETS", "Scores", "accumulate_scores", "check_comparable"]
 
-BUCKETS = 100  # parts of the rows, by hash, that a bootstrap draws from
-MOST_VALUES = 1000  # of a column that makes slices
-PIECE_BYTES = 64 << 20  # of samples as a network takes them, out of batches of 10,000 rows
-TABLE = "__table"  # column with the number of the table that a row is of
-NEVER = -1e9  # what a model gives, before softmax, to a class that it does not know
+BUCKETS = 100  # hash buckets that the bootstrap resamples
+MAX_SLICE_VALUES = 1000  # distinct values allowed in a slice column
+PIECE_BYTES = 64 << 20  # limit on the network input per forward pass
+TABLE = "__table"  # column with the index of the dataset that a row came from
+UNKNOWN_CLASS_LOGIT = -1e9  # logit of a class that a model does not know
+
+
+RESULT_SCHEMA = "dataset long, sums binary, slices string, unknown long"
 
 
 class Scores(NamedTuple):
-    """Sums of a `MetricSet` of `size` entries, for each of M models.
+    """Accumulated sums of a `MetricSet` with `size` entries, for each of M models.
 
-    buckets (M, BUCKETS, size): by the rows' hashes; rows of one `data.key` share a bucket. slices: (M, size) by column
-    and value. unknown: rows that count nowhere, because no model knows their label.
+    Attributes:
+        buckets: (M, BUCKETS, size), by row hash. Rows with the same `data.key` share a bucket.
+        slices: (M, size) for each (column, value).
+        unknown: Number of rows skipped because no model knows their label.
     """
 
     buckets: Array
@@ -54,189 +60,204 @@ class Scores(NamedTuple):
     unknown: int = 0
 
     def plus(self, other: Scores) -> Scores:
-        """The sums over the rows of both. Errors: ConfigError for a slice of too many values."""
+        """Add two sets of sums. Raise ConfigError if a slice column has too many distinct values."""
         slices = dict(self.slices)
         for key, sums in other.slices.items():
             slices[key] = slices[key] + sums if key in slices else sums
         for name, values in Counter(name for name, _ in slices).items():
-            if values > MOST_VALUES:
-                raise ConfigError(f"evaluation.slices names {name!r}, which has {values:,} values. Name one of few.")
+            if values > MAX_SLICE_VALUES:
+                raise ConfigError(
+                    f"evaluation.slices names {name!r}, which has {values:,} values (limit: {MAX_SLICE_VALUES:,}). "
+                    "Use a coarser column."
+                )
         return Scores(self.buckets + other.buckets, slices, self.unknown + other.unknown)
 
 
-def scores_of(
+def accumulate_scores(
     models: Sequence[TrainedModel], metric: Metric, tables: Sequence[Any], slices: Sequence[str] = ()
 ) -> tuple[list[Scores], Callable[[int, Array], float | None]]:
-    """The sums over each table's labelled rows, and what makes a figure of them: (model, sums (size,)) -> the metric.
+    """Evaluate models on labeled DataFrames, in one Spark job, or on Arrow tables.
 
-    tables: DataFrames, which one job reads, or pyarrow Tables. Label, weight and key are those of the first model. A
-    class that a model does not know has probability 0 for it.
+    The first model defines the label, weight and key columns. A model gives probability 0 to classes it does not know.
 
-    Errors: ConfigError for a metric that does not fit the models; DataError.
+    Returns:
+        The sums for each dataset, and a function from (model index, sums (size,)) to the metric value.
+
+    Raises:
+        ConfigError: If the metric does not suit the models.
+        DataError: If the rows do not match the models' columns.
     """
-    judge = _Judge.of(models, metric, slices)
+    evaluator = _Evaluator.from_models(models, metric, slices)
     if isinstance(tables[0], DataFrame):
-        found = _on_spark(judge, tables)
+        totals = _evaluate_on_spark(evaluator, tables)
     else:
-        found = [judge.scores(table.combine_chunks().to_batches()) for table in tables]
+        totals = [evaluator.scores(table.combine_chunks().to_batches()) for table in tables]
 
-    def figure(model: int, sums: Array) -> float | None:
-        chosen = judge.chosen[model]
-        return float(chosen.results(sums)[metric.name]) if chosen.tells(sums) else None
+    def compute_metric(model: int, sums: Array) -> float | None:
+        metric_set = evaluator.metric_sets[model]
+        return float(metric_set.results(sums)[metric.name]) if metric_set.tells(sums) else None
 
-    return found, figure
+    return totals, compute_metric
 
 
 def check_comparable(model: TrainedModel, label: str | None, metric: Metric | None) -> None:
-    """Raise ConfigError where no model that learns this label could be held against this one by the metric."""
+    """Raise ConfigError if a model trained on `label` could not be compared with `model` by `metric`."""
     if model.data.spec.label != label:
         raise ConfigError(
-            f"the version in service predicts {model.data.spec.label!r}, and data.label is {label!r}. Give the new "
-            "model a registry.name of its own."
+            f"The production version predicts {model.data.spec.label!r}, but data.label is {label!r}. Use a different "
+            "registry.name for the new model."
         )
     if metric is not None:
-        _Judge.of([model], metric, ())
+        _Evaluator.from_models([model], metric, ())
 
 
 @dataclass(frozen=True, eq=False)
-class _Judge:
-    """What a task must know."""
+class _Evaluator:
+    """The models and metric settings that are sent to each evaluation task."""
 
     models: tuple[Scorer, ...]
-    chosen: tuple[MetricSet, ...]
+    metric_sets: tuple[MetricSet, ...]
     specs: tuple[DataSpec, ...]
     labels: LabelMap | None
     slices: tuple[str, ...]
 
     @classmethod
-    def of(cls, models: Sequence[TrainedModel], metric: Metric, slices: Sequence[str]) -> _Judge:
-        given = models[0].data.spec
-        if others := {m.data.spec.label for m in models} - {given.label}:
-            raise ConfigError(f"models that predict {given.label!r} and {others.pop()!r} cannot be compared.")
-        same = {name: getattr(given, name) for name in ("label", "weight", "key", "text", "target")}
-        specs = tuple(replace(m.data.evaluation_spec, **same) for m in models)
+    def from_models(cls, models: Sequence[TrainedModel], metric: Metric, slices: Sequence[str]) -> _Evaluator:
+        primary = models[0].data.spec
+        if others := {m.data.spec.label for m in models} - {primary.label}:
+            raise ConfigError(f"models that predict {primary.label!r} and {others.pop()!r} cannot be compared.")
+        shared_columns = {name: getattr(primary, name) for name in ("label", "weight", "key", "text", "target")}
+        specs = tuple(replace(m.data.evaluation_spec, **shared_columns) for m in models)
         classes = tuple(dict.fromkeys(label for m in models for label in m.classes))
-        chosen = []
+        metric_sets = []
         for m in models:
             shape = m.model.out_shape
             shape = (*shape[:-1], len(classes)) if classes and shape[-1] > 1 else shape
             try:
-                chosen.append(MetricSet(m.model.loss, (metric,), shape))
+                metric_sets.append(MetricSet(m.model.loss, (metric,), shape))
             except ValueError as e:
                 raise ConfigError(f"evaluation.metric: {e}") from e
-        if len({each.size for each in chosen}) > 1:
+        if len({each.size for each in metric_sets}) > 1:
             raise ConfigError("the two versions predict targets of different shapes, which cannot be compared.")
         scorers = tuple(Scorer(m.model, m.params, m.data) for m in models)
-        return cls(scorers, tuple(chosen), specs, LabelMap(classes) if classes else None, tuple(slices))
+        return cls(scorers, tuple(metric_sets), specs, LabelMap(classes) if classes else None, tuple(slices))
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """Every column that is read, once."""
+        """The distinct input columns of all models and slices."""
         return tuple(dict.fromkeys([*(name for spec in self.specs for name in spec.read_columns), *self.slices]))
 
-    def nothing(self) -> Scores:
-        """The sums over no rows."""
-        return Scores(np.zeros((len(self.models), BUCKETS, self.chosen[0].size)), {})
+    def create_empty(self) -> Scores:
+        """Create all-zero sums."""
+        return Scores(np.zeros((len(self.models), BUCKETS, self.metric_sets[0].size)), {})
 
     def scores(self, batches: Iterator[pa.RecordBatch] | Sequence[pa.RecordBatch]) -> Scores:
-        """The sums over all batches."""
-        found = self.nothing()
+        """Accumulate the metric sums over record batches."""
+        totals = self.create_empty()
         sample = max(math.prod(m.data.shape) * m.params.itemsize for m in self.models)
         step, start = max(1, PIECE_BYTES // sample), 0
         for batch in batches:
             for at in range(0, batch.num_rows, step):
-                found = found.plus(self._piece(batch.slice(at, step), start + at))
+                totals = totals.plus(self._evaluate_chunk(batch.slice(at, step), start + at))
             start += batch.num_rows
-        return found
+        return totals
 
-    def _piece(self, piece: pa.RecordBatch, start: int) -> Scores:
-        found = self._stored(piece, start)
-        if not found:
-            return self.nothing()
-        first, usable = found[0], np.logical_and.reduce([rows.usable for rows in found])
-        mine = usable[first.usable]
-        y, w, bucket = first.rows.y[mine], first.rows.w, owner(first.h[mine], BUCKETS)
-        w = np.ones(len(y)) if w is None else w[mine]
+    def _evaluate_chunk(self, chunk: pa.RecordBatch, start: int) -> Scores:
+        encoded = self._encode_rows(chunk, start)
+        if not encoded:
+            return self.create_empty()
+        first, usable = encoded[0], np.logical_and.reduce([rows.usable for rows in encoded])
+        keep = usable[first.usable]
+        y, w, bucket = first.rows.y[keep], first.rows.w, owner(first.h[keep], BUCKETS)
+        w = np.ones(len(y)) if w is None else w[keep]
         y = y.astype(self.specs[0].dtype) if self.labels is None else self.labels.encode(y, unknown=-1)
-        x = (rows.rows.x[usable[rows.usable]] for rows in found)
-        z = [self._outputs(scorer, rows) for scorer, rows in zip(self.models, x, strict=True)]
-        told = np.ones(len(y), bool) if self.labels is None else y >= 0
-        z, y, w, bucket = [part[told] for part in z], y[told], w[told], bucket[told]
+        x = (rows.rows.x[usable[rows.usable]] for rows in encoded)
+        z = [self._compute_outputs(scorer, rows) for scorer, rows in zip(self.models, x, strict=True)]
+        has_label = np.ones(len(y), bool) if self.labels is None else y >= 0
+        z, y, w, bucket = [part[has_label] for part in z], y[has_label], w[has_label], bucket[has_label]
         slices: dict[tuple[str, str], Array] = {}
         for name in self.slices:
-            values = piece.column(name).filter(pa.array(usable)).filter(pa.array(told)).dictionary_encode("encode")
-            sums = self._sums(z, y, w, values.indices.to_numpy(), len(values.dictionary))
-            slices |= {(name, _text(value.as_py())): sums[:, i] for i, value in enumerate(values.dictionary)}
-        return Scores(self._sums(z, y, w, bucket, BUCKETS), slices, int((~told).sum()))
+            values = chunk.column(name).filter(pa.array(usable)).filter(pa.array(has_label)).dictionary_encode("encode")
+            sums = self._sum_by_group(z, y, w, values.indices.to_numpy(), len(values.dictionary))
+            slices |= {(name, _format_value(value.as_py())): sums[:, i] for i, value in enumerate(values.dictionary)}
+        return Scores(self._sum_by_group(z, y, w, bucket, BUCKETS), slices, int((~has_label).sum()))
 
-    def _stored(self, piece: pa.RecordBatch, start: int) -> list[LabelledRows]:
-        """The usable rows as each model's training stores them; nothing where one of them can use none."""
-        found: list[LabelledRows] = []
+    def _encode_rows(self, chunk: pa.RecordBatch, start: int) -> list[LabelledRows]:
+        """Encode the usable rows for each model. Return an empty list if any model can use none of them."""
+        encoded: list[LabelledRows] = []
         for i, (spec, scorer) in enumerate(zip(self.specs, self.models, strict=True)):
             if spec in self.specs[:i]:
-                found.append(found[self.specs.index(spec)])
+                encoded.append(encoded[self.specs.index(spec)])
                 continue
-            rows = labelled_rows(piece, scorer.data.checked(resolve(spec, piece.schema)), start)
+            rows = labelled_rows(chunk, scorer.data.checked(resolve(spec, chunk.schema)), start)
             if rows is None:
                 return []
-            found.append(rows)
-        return found
+            encoded.append(rows)
+        return encoded
 
-    def _sums(self, z: Sequence[Array], y: Array, w: Array, part: Array, parts: int) -> Array:
-        """The sums (models, parts, size) of the rows of each part (N,)."""
-        acc, order = np.zeros((len(z), parts, self.chosen[0].size)), np.argsort(part, kind="stable")
+    def _sum_by_group(self, z: Sequence[Array], y: Array, w: Array, part: Array, parts: int) -> Array:
+        """Accumulate sums (models, parts, size), where `part` (N,) is each row's group index."""
+        acc, order = np.zeros((len(z), parts, self.metric_sets[0].size)), np.argsort(part, kind="stable")
         ends = np.searchsorted(part[order], np.arange(parts + 1))
         for i in np.flatnonzero(np.diff(ends)):
             rows = order[ends[i] : ends[i + 1]]
             weights = w[rows]
-            for model, chosen in enumerate(self.chosen):
-                chosen.update(acc[model, i], z[model][rows], y[rows], weights, known=(0.0, float(weights.sum())))
+            for model, metric_set in enumerate(self.metric_sets):
+                metric_set.update(acc[model, i], z[model][rows], y[rows], weights, known=(0.0, float(weights.sum())))
         return acc
 
-    def _outputs(self, scorer: Scorer, x: Array) -> Array:
-        """Outputs (N, ..., K), K counting the classes of all models."""
+    def _compute_outputs(self, scorer: Scorer, x: Array) -> Array:
+        """Compute a model's outputs (N, ..., K), padded to the K classes of all models together."""
         z = scorer.model.outputs(scorer.params, scorer.data.preprocess(x))
         own = scorer.data.labels
         if self.labels is None or own is None or own.classes == self.labels.classes or z.shape[-1] == 1:
             return z
-        wide = np.full((*z.shape[:-1], len(self.labels.classes)), NEVER, z.dtype)
+        wide = np.full((*z.shape[:-1], len(self.labels.classes)), UNKNOWN_CLASS_LOGIT, z.dtype)
         wide[..., [self.labels.classes.index(label) for label in own.classes]] = z
         return wide
 
 
-def _on_spark(judge: _Judge, tables: Sequence[DataFrame]) -> list[Scores]:
-    """One job: each task sums up its rows."""
+def _evaluate_on_spark(evaluator: _Evaluator, tables: Sequence[DataFrame]) -> list[Scores]:
+    """Accumulate the sums for all DataFrames in a single Spark job."""
     for df in tables:
-        check_columns(judge.columns, df.columns)
-        for spec, scorer in zip(judge.specs, judge.models, strict=True):
-            scorer.data.checked(packing_of(df, spec))  # a column that does not fit fails here, not in a task
-    wanted = [named_column(name) for name in judge.columns]
+        check_columns(evaluator.columns, df.columns)
+        for spec, scorer in zip(evaluator.specs, evaluator.models, strict=True):
+            scorer.data.checked(packing_of(df, spec))  # report mismatched columns before starting the job
+    wanted = [named_column(name) for name in evaluator.columns]
     numbered = (df.select(*wanted, F.lit(i).alias(TABLE)) for i, df in enumerate(tables))
-    together = functools.reduce(lambda one, other: one.unionByName(other), numbered)
-    columns, groups = bundled(together, (*judge.columns, TABLE))
-    with readable_errors(), backend_of(together).share(judge) as shared:
-        # Each task answers with all sums, so there are no more tasks than can run at once.
-        few = columns.coalesce(parallelism(together.sparkSession))
-        answers = few.mapInArrow(functools.partial(_task, shared, groups), "scores binary").collect()
-    found = {i: judge.nothing() for i in range(len(tables))}
-    for answer in answers:
-        for i, scores in pickle.loads(zlib.decompress(answer[0])).items():
-            found[i] = found[i].plus(scores)
-    return [*found.values()]
+    union = functools.reduce(lambda one, other: one.unionByName(other), numbered)
+    columns, groups = bundled(union, (*evaluator.columns, TABLE))
+    with readable_errors(), backend_of(union).share(evaluator) as shared:
+        # Every task returns a full set of sums, so use no more tasks than there are slots.
+        coalesced = columns.coalesce(parallelism(union.sparkSession))
+        task_results = coalesced.mapInArrow(
+            functools.partial(_evaluate_partition, shared, groups), RESULT_SCHEMA
+        ).collect()
+    totals = {i: evaluator.create_empty() for i in range(len(tables))}
+    for i, data, keys, unknown in task_results:
+        sums = unpack(zlib.decompress(data))
+        slices = {(name, value): sums[str(j)] for j, (name, value) in enumerate(json.loads(keys))}
+        totals[i] = totals[i].plus(Scores(sums["buckets"], slices, unknown))
+    return [*totals.values()]
 
 
-def _task(shared: Remote[_Judge], groups: Groups, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    """The sums by the table's number."""
-    judge, found = shared.value, dict[int, Scores]()
-    for given in batches:
-        batch = restored(given, (*judge.columns, TABLE), groups)
+def _evaluate_partition(
+    shared: Remote[_Evaluator], groups: Groups, batches: Iterator[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
+    """Evaluate one Spark partition, and yield one row of serialized sums per dataset."""
+    evaluator, totals = shared.value, dict[int, Scores]()
+    for raw_batch in batches:
+        batch = restored(raw_batch, (*evaluator.columns, TABLE), groups)
         numbers = batch.column(TABLE)
         for i in pc.unique(numbers).to_pylist():
-            scores = judge.scores([batch.filter(pc.equal(numbers, i))])
-            found[i] = found[i].plus(scores) if i in found else scores
-    packed = zlib.compress(pickle.dumps(found), 1)  # histograms are mostly zeros
-    yield pa.RecordBatch.from_arrays([pa.array([packed], pa.binary())], ["scores"])
+            scores = evaluator.scores([batch.filter(pc.equal(numbers, i))])
+            totals[i] = totals[i].plus(scores) if i in totals else scores
+    for i, scores in totals.items():
+        sums = {"buckets": scores.buckets} | {str(j): array for j, array in enumerate(scores.slices.values())}
+        data = zlib.compress(pack(sums), 1)  # histograms are mostly zeros
+        keys = json.dumps(list(scores.slices))
+        yield pa.record_batch({"dataset": [i], "sums": [data], "slices": [keys], "unknown": [scores.unknown]})
 
 
-def _text(value: Any) -> str:
+def _format_value(value: Any) -> str:
     return "null" if value is None else str(value)

@@ -1,7 +1,7 @@
-"""A record of every run, beside the versions: what was decided and why, for schedulers, people and the page of nights.
+"""JSON records of retraining runs, stored in the registry.
 
-ROOT/nights/2013-02-01-2.json    the second run for that night
-ROOT/nights.json                 all of them in one file, made of the others wherever it lacks one
+ROOT/nights/2013-02-01-2.json    record of the second run for that partition
+ROOT/nights.json                 cache of all records, rebuilt from the files above when incomplete
 """
 
 from __future__ import annotations
@@ -14,67 +14,73 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from urllib.parse import quote
 
+from sparkdl._compat import check_format_version
+from sparkdl.credentials import redact_text
 from sparkdl.lake.registry.store import Registry
-from sparkdl.storage.files import NoFileError
+from sparkdl.storage.files import NoFileError, list_folder
 from sparkdl.storage.records import jsonable, read_sealed, sealed
 
-__all__ = ["NightRecord", "add_record", "all_records", "records_of"]
+__all__ = ["RunRecord", "add_record", "all_records", "find_records"]
 
 log = logging.getLogger(__name__)
 
-READERS = 8  # files read at a time: each takes a store some 50 ms
-FOLDER, TOGETHER = "nights", "nights.json"
+FORMAT_VERSION = 1
+READERS = 8  # concurrent reads, to hide an object store's latency
+FOLDER, CACHE = "nights", "nights.json"
 DAMAGED = (FileNotFoundError, NoFileError, ValueError)
 
-NightRecord = dict[str, Any]
+RunRecord = dict[str, Any]
 
 
-def records_of(registry: Registry, as_of: str) -> list[NightRecord]:
-    """The records of all runs for a night, the first one first."""
-    found = re.compile(rf"{re.escape(quote(as_of, safe=''))}-(\d+)\.json")
-    names = [name for name in _names(registry) if found.fullmatch(name)]
-    return [*_read(registry, sorted(names, key=lambda name: int(found.fullmatch(name)[1]))).values()]  # type: ignore[index]
+def find_records(registry: Registry, as_of: str) -> list[RunRecord]:
+    """Return the records of all runs for one `as_of` value, oldest first."""
+    pattern = re.compile(rf"{re.escape(quote(as_of, safe=''))}-(\d+)\.json")
+    names = [name for name in _list_names(registry) if pattern.fullmatch(name)]
+    return [*_read(registry, sorted(names, key=lambda name: int(pattern.fullmatch(name)[1]))).values()]  # type: ignore[index]
 
 
 def add_record(registry: Registry, record: Mapping[str, Any]) -> str:
-    """Write the record of a run that has ended; returns its path."""
-    number = len(records_of(registry, record["as_of"])) + 1
-    text = sealed(jsonable(record))
+    """Store the record of a finished run and return its path."""
+    number = len(find_records(registry, record["as_of"])) + 1
+    text = sealed(jsonable({**record, "format_version": FORMAT_VERSION}))
     while not registry.files.create(path := _path(registry, f"{quote(record['as_of'], safe='')}-{number}.json"), text):
         number += 1
     return path
 
 
-def all_records(registry: Registry, write: bool = False) -> list[NightRecord]:
-    """The records of all runs, in the order in which they began. write: whether to bring the common file up to date."""
-    together = posixpath.join(registry.root, TOGETHER)
+def all_records(registry: Registry, write: bool = False) -> list[RunRecord]:
+    """Return the records of all runs by start time. With `write`, also update the cache file."""
+    cache_path = posixpath.join(registry.root, CACHE)
     try:
-        known: dict[str, NightRecord] = read_sealed(registry.files, together)
+        records: dict[str, RunRecord] = read_sealed(registry.files, cache_path)
     except DAMAGED:
-        known = {}
-    names = _names(registry)
-    missing = [name for name in names if name not in known]
-    known = {name: known[name] for name in names if name in known} | _read(registry, missing)
+        records = {}
+    names = _list_names(registry)
+    missing = [name for name in names if name not in records]
+    records = {name: _validate(records[name], name) for name in names if name in records} | _read(registry, missing)
     if write and missing:
-        registry.files.write_bytes(together, sealed(known))
-    return sorted(known.values(), key=lambda record: str(record.get("began")))
+        registry.files.write_bytes(cache_path, sealed(records))
+    return sorted(records.values(), key=lambda record: str(record.get("began")))
 
 
-def _names(registry: Registry) -> list[str]:
-    try:
-        return registry.files.listdir(_path(registry))
-    except FileNotFoundError:
-        return []
+def _list_names(registry: Registry) -> list[str]:
+    return list_folder(registry.files, _path(registry))
 
 
-def _read(registry: Registry, names: list[str]) -> dict[str, NightRecord]:
-    """The records in these files; damaged ones are left out with a warning in the log."""
+def _validate(record: RunRecord, name: str) -> RunRecord:
+    """Check a record's format version, and mask credentials that an older release left in its error message."""
+    check_format_version(record, FORMAT_VERSION, f"The run record {name}")
+    return record | {"reason": redact_text(str(record.get("reason", "")))}
 
-    def read(name: str) -> NightRecord | None:
+
+def _read(registry: Registry, names: list[str]) -> dict[str, RunRecord]:
+    """Read the named record files, skipping corrupt ones with a warning."""
+
+    def read(name: str) -> RunRecord | None:
         try:
-            return read_sealed(registry.files, _path(registry, name))
+            return _validate(read_sealed(registry.files, _path(registry, name)), name)
         except DAMAGED as e:
-            log.warning("the record %s is left out: %s", name, e)
+            log.warning("Skipping the corrupt run record %s: %s", name, e)
             return None
 
     with ThreadPoolExecutor(READERS) as pool:

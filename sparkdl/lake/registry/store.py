@@ -1,8 +1,9 @@
-"""Versions of a model in a folder on any store: published whole, never changed, and noted down when they served.
+"""A file-based registry of immutable model versions, with a log of promotions.
 
-ROOT/versions/000012/    one version: model/ and whatever else its writer put there, and version.json, written last
-ROOT/serving/000031.json which version was put in service, when, by whom and why; the highest number counts
-ROOT/lock                held by the run that is under way
+ROOT/versions/000012/     one version: model/, other files, and version.json, which is written last and commits it
+ROOT/serving/000031.json  one promotion; the highest number defines the production version
+ROOT/serving/index.json   cache of the promotions, so that listing them takes a constant number of requests
+ROOT/lock                 held by the running retraining job
 """
 
 from __future__ import annotations
@@ -12,46 +13,63 @@ import posixpath
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from typing import Any, NamedTuple
 
+from sparkdl._compat import check_format_version
 from sparkdl.api._filesystem import files_at
+from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError, ModelFormatError
-from sparkdl.storage.files import Files, NoFileError
+from sparkdl.storage.files import Files, NoFileError, list_folder
 from sparkdl.storage.lock import Lock
+from sparkdl.storage.object_store import ObjectFiles
 from sparkdl.storage.records import read_sealed, sealed
 
 __all__ = ["Promotion", "Registry", "Version"]
 
 log = logging.getLogger(__name__)
 
-PATIENCE_S = 60.0  # for another job that puts a version in service, which takes it a moment
+FORMAT_VERSION = 1
+PATIENCE_S = 60.0  # how long to wait for a concurrent promotion
 VERSION = "version.json"
 DAMAGED = (NoFileError, ValueError, KeyError, TypeError)
 
 
 @dataclass(frozen=True)
 class Version:
-    """A published version. about: what its writer noted, such as `parent`, the version that it was trained from."""
+    """A published model version.
+
+    Attributes:
+        name: Zero-padded version number, such as "000012".
+        folder: Folder with the version's files.
+        about: Contents of `version.json`, including `as_of`, `parent`, `config` and `evaluation`.
+    """
 
     name: str
     folder: str
-    about: Mapping[str, Any]
+    about: Mapping[str, Any] = field(repr=False)  # versions from older releases may hold credentials
 
     @property
     def model(self) -> str:
-        """The folder that `sparkdl.load` reads."""
+        """Path of the model folder, for `sparkdl.load`."""
         return posixpath.join(self.folder, "model")
 
     @property
     def parent(self) -> str | None:
-        """The name of the version that it goes on from; None for one that started anew."""
+        """Name of the version that this one was fine-tuned from, or None if it was trained from scratch."""
         return self.about.get("parent")
 
 
 class Promotion(NamedTuple):
-    """From this moment on the version served."""
+    """A log entry for a promotion or rollback.
+
+    Attributes:
+        version: Name of the version that went into production.
+        when: Time in ISO 8601 format, UTC.
+        by: User and host that made the change.
+        reason: Evaluation summary, or the reason given for a rollback.
+    """
 
     version: str
     when: str
@@ -60,10 +78,23 @@ class Promotion(NamedTuple):
 
 
 class Registry:
-    """The versions of one model and the record of which of them served.
+    """The versions of one model, and the log of which was in production.
 
-    Whenever a writer dies, the registry is as it was before or as it would have been after. That takes no atomic
-    rename, only `Files.create`, of which one succeeds where two try.
+    Every change is all-or-nothing, even if the writer crashes. This relies on exclusive file creation, not on atomic
+    renames. Use `Registry.at` to open a registry.
+
+    Args:
+        files: File system of `path`.
+        path: Root folder, which several models may share.
+        name: Model name, used as the subfolder.
+
+    Example:
+        >>> registry = Registry.at("registry", "churn")
+        >>> version = registry.publish(lambda folder: None, {"note": "an empty version"})
+        >>> registry.promote(version.name, expected=None, reason="first version")
+        True
+        >>> registry.current().name
+        '000001'
     """
 
     def __init__(self, files: Files, path: str, name: str) -> None:
@@ -72,160 +103,255 @@ class Registry:
 
     @classmethod
     def at(cls, path: str, name: str) -> Registry:
-        """The registry of this name in a folder: on a disk, or on any store that the active Spark session reaches."""
-        return cls(files_at(path), path, name)
+        """Open a registry, which need not exist yet.
+
+        Args:
+            path: Root folder: a local path or a URL such as "s3://bucket/registry".
+            name: Model name.
+
+        Returns:
+            The registry in `path/name`.
+        """
+        return cls(files_at(str(path)), str(path), name)
 
     def lock(self) -> Lock:
-        """A context in which this run alone trains and publishes. Errors: ConfigError naming the run that does."""
+        """Return the lock that a retraining run holds. Entering it raises ConfigError if another run has it."""
         return Lock(self.files, posixpath.join(self.root, "lock"), f"the registry {self.root}")
 
     def versions(self) -> list[Version]:
-        """All versions, the oldest first; damaged ones are left out with a warning in the log."""
-        return [version for name in self._names("versions") if (version := self._version(name))]
+        """Return all versions, oldest first. Corrupt versions are skipped with a warning."""
+        return [version for name in self._list_numbers("versions") if (version := self._read_version(name))]
 
-    def version(self, name: str) -> Version:
-        """The version of this name. Errors: ConfigError naming those that there are."""
-        if re.fullmatch(r"\d+", name) and (found := self._version(f"{int(name):06d}")):
-            return found
-        known = ", ".join(self._names("versions")) or "none"
-        raise ConfigError(f"{self.root} has no version {name!r}. It has {known}.")
+    def version(self, name: str | int) -> Version:
+        """Look up a version by its number.
+
+        Args:
+            name: Version number, with or without leading zeros.
+
+        Returns:
+            The version.
+
+        Raises:
+            ConfigError: If the version does not exist or has been pruned.
+        """
+        if re.fullmatch(r"\d+", str(name)) and (version := self._read_version(f"{int(name):06d}")):
+            return version
+        known = ", ".join(self._list_numbers("versions")) or "none"
+        raise ConfigError(f"{self.root} has no version {name!r}. Available versions: {known}.")
 
     def note(self, version: Version, name: str) -> dict[str, Any]:
-        """What a version's folder holds under this name. Errors: ModelFormatError where that is damaged or missing."""
+        """Read a JSON file from a version's folder.
+
+        Args:
+            version: Version to read from.
+            name: File name, such as "manifest.json".
+
+        Returns:
+            The parsed contents.
+
+        Raises:
+            ModelFormatError: If the file is missing or corrupt.
+        """
         path = posixpath.join(version.folder, name)
         try:
             return read_sealed(self.files, path)
         except (OSError, *DAMAGED) as e:
             raise ModelFormatError(
-                f"version {version.name} is damaged: {path}: {e}. Put another version in service: python -m sparkdl "
+                f"version {version.name} is damaged: {path}: {e}. Roll back to another version: sparkdl "
                 f"registry rollback {self.root} --to VERSION."
             ) from e
 
     def latest(self) -> Version | None:
-        """The newest version, whether it serves or not."""
-        found = (self._version(name) for name in reversed(self._names("versions")))
-        return next((version for version in found if version), None)
+        """Return the most recently published version, promoted or not, or None if there is none."""
+        versions = (self._read_version(name) for name in reversed(self._list_numbers("versions")))
+        return next((version for version in versions if version), None)
 
     def current(self) -> Version | None:
-        """The version in service, None before the first."""
-        for promotion in self._promotions():
-            if version := self._version(promotion.version):
+        """Return the production version, or None if no version has been promoted."""
+        for promotion in self._iter_promotions():
+            if version := self._read_version(promotion.version):
                 return version
             log.warning(
-                "version %s of %s, in service since %s, is missing or damaged; taking the one that served before",
+                "Version %s of %s, promoted at %s, is missing or corrupt; using the previous production version",
                 promotion.version,
                 self.root,
                 promotion.when,
             )
         return None
 
-    def promotions(self) -> list[Promotion]:
-        """Which version was put in service when, the first one first."""
-        return [*self._promotions()][::-1]
+    def promotions(self, *, update_index: bool = False) -> list[Promotion]:
+        """Read the log of promotions and rollbacks.
+
+        Args:
+            update_index: Whether to refresh the cache file that speeds up later calls.
+
+        Returns:
+            All entries, oldest first.
+        """
+        path = self._path("serving", "index.json")
+        try:
+            index = {name: Promotion(*fields) for name, fields in self._read_record(path)["promotions"].items()}
+        except (FileNotFoundError, *DAMAGED):
+            index = {}
+        entries = {
+            name: entry
+            for name in self._list_numbers("serving")
+            if (entry := index.get(name) or self._read_promotion(name))
+        }
+        if update_index and entries != index:
+            self.files.write_bytes(path, sealed({"format_version": FORMAT_VERSION, "promotions": entries}))
+        return list(entries.values())
 
     def publish(self, write: Callable[[str], None], about: Mapping[str, Any]) -> Version:
-        """A new version, which does not serve yet. `write` fills its folder; where it fails, there is no version."""
-        number = int(max(self._names("versions"), default="0")) + 1
+        """Add a version without promoting it.
+
+        Args:
+            write: Function that writes the version's files into the given folder. If it raises, no version is added.
+            about: JSON-compatible metadata for `version.json`. Credentials in it are masked.
+
+        Returns:
+            The new version.
+        """
+        number = int(max(self._list_numbers("versions"), default="0")) + 1
         while not self.files.create(self._path("versions", f"{number:06d}", "begun"), _now().encode()):
             number += 1
         name = f"{number:06d}"
-        folder, about = self._path("versions", name), {**about, "published": _now()}
+        folder = self._path("versions", name)
+        about = {**redact(about), "published": _now(), "format_version": FORMAT_VERSION}
         try:
             write(folder)
             self.files.write_bytes(posixpath.join(folder, VERSION), sealed(about))
         except BaseException:
-            with suppress(Exception):  # the first error counts; the next run removes the rest
+            with suppress(Exception):  # keep the original error; the next run removes any leftovers
                 self._remove(name)
             raise
         return Version(name, folder, about)
 
     def promote(self, version: str, expected: str | None, reason: str) -> bool:
-        """Put a version in service in the place of the one named `expected`, None for the first.
+        """Make a version the production version, as an atomic compare-and-swap.
 
-        Returns False, and changes nothing, where another one serves by now: of two who replace the same version, one
-        succeeds.
+        Args:
+            version: Name of the version to promote.
+            expected: Name of the production version to replace, or None if there should be none yet.
+            reason: Text for the promotion log.
+
+        Returns:
+            True on success. False, with nothing changed, if the production version is not `expected`.
+
+        Raises:
+            ConfigError: If the version does not exist.
         """
-        self.version(version)
-        with self._promoting() as lock:
+        version = self.version(version).name
+        with self._lock_promotions() as lock:
             current = self.current()
             if (current and current.name) != expected:
                 return False
-            number = int(max(self._names("serving"), default="0")) + 1  # one half-written may be the highest
+            number = int(max(self._list_numbers("serving"), default="0")) + 1  # counts partly written entries too
             by = f"{lock.owner['user']} on {lock.owner['host'].partition(' ')[0]}"
             promotion = Promotion(version, _now(), by, reason)
-            record = sealed(promotion._asdict() | {"token": lock.owner["token"]})
+            record = sealed(promotion._asdict() | {"token": lock.owner["token"], "format_version": FORMAT_VERSION})
             path = self._path("serving", f"{number:06d}.json")
             self.files.create(path, record)
-            # Where an answer of the store was lost, or this process was frozen, only the store knows who was first.
-            return max(self._names("serving")) == f"{number:06d}" and self.files.read_bytes(path) == record
+            # Read it back: a response may have been lost, or the lock may have expired while this process was paused.
+            return max(self._list_numbers("serving")) == f"{number:06d}" and self.files.read_bytes(path) == record
 
-    def rollback(self, to: str | None = None, reason: str = "rolled back") -> Version:
-        """Put a version in service again: the parent of the one that serves, unless `to` names another.
+    def rollback(self, to: str | int | None = None, reason: str = "rolled back") -> Version:
+        """Promote an earlier model version back to production.
 
-        Errors: ConfigError where there is none, or where another job changed the version in service at the same time.
+        Args:
+            to: Version number to restore. Defaults to the parent of the production version.
+            reason: Text for the promotion log.
+
+        Returns:
+            The version that is now in production.
+
+        Raises:
+            ConfigError: If there is no such version, or another job changed the production version at the same time.
         """
         current = self.current()
         if current is None:
-            raise ConfigError(f"{self.root} has no version in service, so there is none to go back from.")
+            raise ConfigError(f"{self.root} has no production version to roll back.")
         if to is None and current.parent is None:
-            raise ConfigError(f"Version {current.name} of {self.root} has no parent. Name the version to go back to.")
+            raise ConfigError(f"Version {current.name} of {self.root} has no parent. Specify the version to restore.")
         target = self.version(to or str(current.parent))
         if not self.promote(target.name, current.name, reason):
-            raise ConfigError(f"Another job has just replaced version {current.name} of {self.root}. Look, and repeat.")
+            raise ConfigError(f"Another job has just replaced version {current.name} of {self.root}. Check and retry.")
         return target
 
     def retire(self, keep: int) -> list[str]:
-        """Remove all but the newest `keep` versions, and what writers that died have left; returns their names.
+        """Prune old and incomplete versions. The caller must hold `lock()`.
 
-        The version in service stays, and so does its parent, to which a rollback leads. Call it inside `lock`.
+        Args:
+            keep: Number of recent versions to keep, in addition to the production version and its parent.
+
+        Returns:
+            Names of the deleted versions.
         """
-        with self._promoting():
-            versions, current = self.versions(), self.current()
-            if not versions:
-                return []
-            oldest, newest = versions[-keep:][0].name, versions[-1].name
-            stay = {current.name, current.parent} if current else set()
-            gone = []
-            for name in self._names("versions"):
-                # A number is free again only when a higher one is taken: a frozen writer may still fill its folder.
-                unfinished = name < newest and not self.files.exists(self._path("versions", name, VERSION))
-                if (name < oldest or unfinished) and name not in stay:
-                    self._remove(name)
-                    gone.append(name)
-            return gone
+        folders = self._list_version_folders()
+        complete = [name for name, committed in folders.items() if committed]
+        if not complete:
+            return []
+        # Keep an incomplete folder until a later version exists: a paused writer may still fill it, so its number must
+        # not be reused.
+        obsolete = [name for name in folders if name < complete[-1] and name not in complete[-keep:]]
+        if not obsolete:
+            return []
+        with self._lock_promotions():
+            current = self.current()
+            deleted = [name for name in obsolete if current is None or name not in (current.name, current.parent)]
+            for name in deleted:
+                self._remove(name)
+        return deleted
 
-    def _promoting(self) -> Lock:
-        return Lock(self.files, self._path("serving.lock"), f"the record of what serves in {self.root}", PATIENCE_S)
+    def _list_version_folders(self) -> dict[str, bool]:
+        """Map each version folder's name, in ascending order, to whether it has a `version.json`."""
+        if not isinstance(self.files, ObjectFiles):
+            return {
+                name: self.files.exists(self._path("versions", name, VERSION))
+                for name in self._list_numbers("versions")
+            }
+        paths = {file.name for file in self.files.walk(self._path("versions"))}
+        names = sorted({path[:6] for path in paths if re.match(r"\d{6}/", path)})
+        return {name: f"{name}/{VERSION}" in paths for name in names}
 
-    def _promotions(self) -> Iterator[Promotion]:
-        """The newest first; one that is half-written has not happened."""
-        for name in reversed(self._names("serving")):
-            with suppress(*DAMAGED):
-                record = read_sealed(self.files, self._path("serving", f"{name}.json"))
-                yield Promotion(*(record[key] for key in Promotion._fields))
+    def _lock_promotions(self) -> Lock:
+        return Lock(self.files, self._path("serving.lock"), f"the promotion log of {self.root}", PATIENCE_S)
 
-    def _version(self, name: str) -> Version | None:
+    def _iter_promotions(self) -> Iterator[Promotion]:
+        """Read the promotions lazily, newest first."""
+        return filter(None, map(self._read_promotion, reversed(self._list_numbers("serving"))))
+
+    def _read_promotion(self, name: str) -> Promotion | None:
+        try:
+            record = self._read_record(self._path("serving", f"{name}.json"))
+            return Promotion(*(record[key] for key in Promotion._fields))
+        except DAMAGED:  # a partly written entry never took effect
+            return None
+
+    def _read_record(self, path: str) -> dict[str, Any]:
+        record = read_sealed(self.files, path)
+        check_format_version(record, FORMAT_VERSION, path)
+        return record
+
+    def _read_version(self, name: str) -> Version | None:
         folder = self._path("versions", name)
         try:
-            return Version(name, folder, read_sealed(self.files, posixpath.join(folder, VERSION)))
-        except (FileNotFoundError, NotADirectoryError):  # its writer is at work, or has died; or it is none
+            return Version(name, folder, self._read_record(posixpath.join(folder, VERSION)))
+        except (FileNotFoundError, NotADirectoryError):  # not committed yet, or not a version folder
             return None
         except DAMAGED as e:
-            log.warning("version %s of %s is left out: %s", name, self.root, e)
+            log.warning("Skipping the corrupt version %s of %s: %s", name, self.root, e)
             return None
 
     def _remove(self, name: str) -> None:
-        """First what makes it a version, so that no half of one is ever taken for the whole."""
+        """Delete a version, starting with `version.json` so that a partly deleted one is never loaded."""
         self.files.delete(self._path("versions", name, VERSION))
         self.files.delete(self._path("versions", name))
 
-    def _names(self, kind: str) -> list[str]:
-        """The numbers in a folder, as they are written, ascending."""
-        try:
-            found = self.files.listdir(self._path(kind))
-        except FileNotFoundError:
-            return []
-        return sorted(match[1] for name in found if (match := re.fullmatch(r"(\d{6})(\.json)?", name)))
+    def _list_numbers(self, kind: str) -> list[str]:
+        """List the six-digit numbers in the "versions" or "serving" folder, in ascending order."""
+        entries = list_folder(self.files, self._path(kind))
+        return sorted(match[1] for name in entries if (match := re.fullmatch(r"(\d{6})(\.json)?", name)))
 
     def _path(self, *parts: str) -> str:
         return posixpath.join(self.root, *parts)

@@ -1,4 +1,4 @@
-"""What an optimizer remembers, such as Adam's moments, from one version of a model to the next."""
+"""Transfer of optimizer state, such as Adam's moments, from one model version to the next."""
 
 from __future__ import annotations
 
@@ -8,76 +8,86 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._compat import check_format_version
 from sparkdl._typing import Array
 from sparkdl.nn import Layout
 from sparkdl.storage.files import Files
-from sparkdl.storage.tensors import pack, under, unpack
+from sparkdl.storage.tensors import pack, read_metadata, under, unpack
 from sparkdl.train import Callback, Run, Task
 
-__all__ = ["OptimizerState", "read_slots"]
+__all__ = ["OptimizerState", "read_optimizer_state"]
 
 log = logging.getLogger(__name__)
+
+FORMAT_VERSION = 1
 
 Slots = Mapping[str, Array]
 
 
 class OptimizerState(Callback):
-    """Has a fit begin with an optimizer's slots of an earlier one, and keeps those that it ends with.
+    """Callback that starts a fit from an earlier fit's optimizer state, and captures the final state.
 
-    The slots are known by parameters' names: those of new classes and categories begin at 0, as new ones do. Where an
-    optimizer has other slots than the one before, it starts anew. A fit that resumes has a state of its own already.
+    State is matched by parameter name, and entries for new classes and categories start at zero. The earlier state is
+    ignored if it came from a different optimizer, or if the fit resumes from a checkpoint.
 
-    before: what `to_bytes` gave and `read_slots` has read; None for none.
+    Args:
+        before: State from `read_optimizer_state`, or None.
     """
 
     def __init__(self, before: Slots | None = None) -> None:
-        self._before, self._found = before, dict[str, Array]()
+        self._before, self._final = before, dict[str, Array]()
         self._layout: Layout | None = None
 
-    def know(self, task: Task) -> None:
-        """To be called once the task is known, before the fit begins."""
+    def set_layout(self, task: Task) -> None:
+        """Record the model's parameter layout. Call this before training starts."""
         self._layout = task.model.layout
 
     def begin(self, run: Run) -> None:
-        """Fill the optimizer's slots, in place."""
+        """Copy the earlier optimizer state into the run, in place."""
         if self._before is None or run.step:
             return
         assert self._layout is not None
         if {name.partition("/")[0] for name in self._before} != run.opt_state.keys():
-            log.warning("the optimizer starts anew: the one before had other things to remember")
+            log.warning("Resetting the optimizer state, because the previous version used a different optimizer")
             return
         for name, slot in run.opt_state.items():
             if name in self._before:
                 slot[...] = self._before[name]
             else:
-                _fill(self._layout, slot, under(f"{name}/", self._before))
+                _copy_state(self._layout, slot, under(f"{name}/", self._before))
 
     def end(self, run: Run) -> None:
-        """Keep the slots."""
+        """Capture the final optimizer state."""
         assert self._layout is not None
         for name, slot in run.opt_state.items():
             if slot.shape == (self._layout.num_trainable,):
-                self._found |= {f"{name}/{s.name}": _part(slot, s) for s in self._layout.trainable_segments}
+                self._final |= {f"{name}/{s.name}": _view_segment(slot, s) for s in self._layout.trainable_segments}
             else:
-                self._found[name] = slot
+                self._final[name] = slot
 
     def to_bytes(self) -> bytes:
-        """The slots that the fit ended with, by parameter."""
-        return pack(self._found)
+        """Serialize the final optimizer state as safetensors, keyed by state and parameter name."""
+        return pack(self._final, metadata={"format_version": str(FORMAT_VERSION)})
 
 
-def read_slots(files: Files, path: str) -> Slots | None:
-    """What was written there of `to_bytes`; None where nothing is. Errors: ValueError for anything else."""
-    return unpack(files.read_bytes(path)) if files.exists(path) else None
+def read_optimizer_state(files: Files, path: str) -> Slots | None:
+    """Read a stored optimizer state, or return None if the file is missing. Raise ValueError if it is corrupt."""
+    try:
+        data = files.read_bytes(path)
+    except FileNotFoundError:
+        return None
+    state = unpack(data)
+    check_format_version(read_metadata(data), FORMAT_VERSION, path)
+    return state
 
 
-def _fill(layout: Layout, slot: Array, before: Slots) -> None:
-    """Copy what parameters have in common with those before, in place; they may have grown at their ends."""
+def _copy_state(layout: Layout, slot: Array, before: Slots) -> None:
+    """Copy each parameter's earlier state into a flat vector, in place. A parameter may have grown since."""
     for segment in layout.trainable_segments:
-        old, new = before.get(segment.name), _part(slot, segment)
+        old, new = before.get(segment.name), _view_segment(slot, segment)
         if old is not None and old.ndim == new.ndim and np.all(np.less_equal(old.shape, new.shape)):
             new[tuple(map(slice, old.shape))] = old
 
 
-def _part(slot: Array, segment: Any) -> Array:
+def _view_segment(slot: Array, segment: Any) -> Array:
     return slot[segment.start : segment.stop].reshape(segment.shape)

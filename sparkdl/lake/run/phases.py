@@ -1,4 +1,4 @@
-"""The parts of a night, one after the other: told to whoever watches, and timed for the night's record."""
+"""Timing and progress output for the phases of a retraining run."""
 
 from __future__ import annotations
 
@@ -13,37 +13,34 @@ __all__ = ["Phases"]
 
 
 class Phases:
-    """A clock that one part of a night after the other holds, and the progress that tells of them. A context manager.
-
-    seconds: how long each has taken, in the order in which they began.
-    """
+    """Context manager that times consecutive phases and announces them on the progress display."""
 
     def __init__(self) -> None:
         self.progress = Progress()
         self._seconds: dict[str, float] = {}
-        self._name, self._began = "", 0.0
+        self._name, self._start_time = "", 0.0
 
     def begin(self, name: str, text: str = "") -> None:
-        """The part before this one has ended. text: what is told of it, where anything is."""
+        """End the current phase and start the phase `name`, displaying `text` if given."""
         self.end()
-        self._name, self._began = name, time.monotonic()
+        self._name, self._start_time = name, time.monotonic()
         if text:
             self.progress.phase(text)
 
     def end(self) -> None:
-        """The last part has ended."""
+        """Stop timing the current phase."""
         if self._name:
-            self._seconds[self._name] = self._so_far()
+            self._seconds[self._name] = self._get_elapsed()
             self._name = ""
 
     @property
     def seconds(self) -> dict[str, float]:
-        """By part, rounded; of the one under way, so far."""
-        found = self._seconds | ({self._name: self._so_far()} if self._name else {})
-        return {name: round(value, 2) for name, value in found.items()}
+        """Duration of each phase in order of start, including the current phase so far."""
+        durations = self._seconds | ({self._name: self._get_elapsed()} if self._name else {})
+        return {name: round(value, 2) for name, value in durations.items()}
 
-    def _so_far(self) -> float:
-        return self._seconds.get(self._name, 0.0) + time.monotonic() - self._began
+    def _get_elapsed(self) -> float:
+        return self._seconds.get(self._name, 0.0) + time.monotonic() - self._start_time
 
     def __enter__(self) -> Self:
         self.progress.__enter__()

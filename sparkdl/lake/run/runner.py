@@ -1,4 +1,4 @@
-"""One night: what is new in the lake trains the version in service further, and the better of the two serves."""
+"""One retraining run: plan the window, check the data, train, evaluate, publish and promote."""
 
 from __future__ import annotations
 
@@ -14,34 +14,37 @@ import numpy as np
 import pyspark
 
 import sparkdl
-from sparkdl.api import load
+from sparkdl.api import TrainedModel, load
 from sparkdl.config import Config, to_dict
+from sparkdl.credentials import redact, redact_text
+from sparkdl.data import DataInfo
 from sparkdl.errors import DataError, TrainingError
 from sparkdl.lake.partitions.manifest import Manifest
-from sparkdl.lake.partitions.values import typed
+from sparkdl.lake.partitions.values import parse_value
 from sparkdl.lake.partitions.window import Window, plan_window
-from sparkdl.lake.promotion.gate import Verdict, challenge
+from sparkdl.lake.promotion.gate import Verdict, evaluate_candidate
 from sparkdl.lake.promotion.scores import check_comparable
 from sparkdl.lake.registry.mlflow import mirror
-from sparkdl.lake.registry.run_records import NightRecord, add_record, records_of
+from sparkdl.lake.registry.run_records import RunRecord, add_record, find_records
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.report.page import write_page
 from sparkdl.lake.run.phases import Phases
-from sparkdl.lake.run.warm_start import forget_work, train_further
+from sparkdl.lake.run.warm_start import delete_checkpoints, train_candidate
+from sparkdl.storage.files import Files
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.records import jsonable, sealed
 
-__all__ = ["Lake", "Night", "NightFindings", "NightRun"]
+__all__ = ["CheckResults", "Lake", "RetrainResult", "RetrainRun"]
 
 log = logging.getLogger(__name__)
 
 MANIFEST, STATISTICS = "manifest.json", "statistics.json"
 FINAL = ("promoted", "kept")
-NOT_RECORDED = ("config", "published")  # what a version notes and a run's record need not repeat
+NOT_RECORDED = ("config", "published")  # version metadata that the run record omits
 
 
-class NightFindings(Protocol):
-    """What the checks of new rows have found; see `CheckReport`."""
+class CheckResults(Protocol):
+    """The part of `CheckReport` that a retraining run uses."""
 
     @property
     def rows(self) -> Mapping[str, int]: ...
@@ -53,172 +56,191 @@ class NightFindings(Protocol):
     def stops(self) -> tuple[str, ...]: ...
     @property
     def statistics(self) -> Mapping[str, Any]: ...
-    def write_report(self, files: Any, folder: str) -> None:
-        """Write a report for people."""
+    @property
+    def moved(self) -> tuple[str, ...]: ...
+    def write_report(self, files: Files, folder: str) -> None:
+        """Write a human-readable report of the data checks into `folder`."""
 
 
 class Lake(Protocol):
-    """The rows that versions are trained and judged on."""
+    """The data access that a retraining run needs."""
 
     def manifest(self, until: str) -> Manifest:
-        """What there is up to this partition."""
+        """List the partitions up to and including `until`."""
 
-    def rows(self, seen: Manifest, window: Window) -> Any:
-        """The rows of a window: `fresh`, `train`, `holdout` and `older`, each as `fit` takes them."""
+    def reconcile(self, seen: Manifest, trained: Manifest) -> Manifest:
+        """Update a version's manifest so that partitions rewritten with the same rows no longer count as changed."""
 
-    def check(self, rows: Any, window: Window, before: Mapping[str, Any] | None) -> NightFindings:
-        """Look at the fresh rows, and hold them against the statistics of those that a version was trained on."""
+    def verify(self, seen: Manifest, window: Window, rows: Any) -> Manifest:
+        """Raise DataError if the window's row counts differ from the manifest. Return it with fingerprints added."""
+
+    def rows(self, seen: Manifest, window: Window, *, info: DataInfo | None = None) -> Any:
+        """Return a window's `fresh`, `train`, `holdout` and `older` rows. `info` describes the parent's columns."""
+
+    def check(self, rows: Any, window: Window, before: Mapping[str, Any] | None) -> CheckResults:
+        """Check the fresh rows against the configured limits and the parent version's statistics."""
 
 
 @dataclass(frozen=True)
-class Night:
-    """What came of a run.
+class RetrainResult:
+    """The outcome of a retraining run. Printing it gives a summary.
 
-    decision: "promoted" where a new version serves, "kept" where the one before does, "planned" after a dry run.
-    repeated: whether an earlier run had done it all; `serving` is the version in service now. record: what its JSON
-    record at `path` holds.
+    Attributes:
+        record: The run record, with keys such as `as_of`, `version`, `window`, `checks` and `evaluation`.
+        path: Where this run stored the record, or None for dry and repeated runs.
+        repeated: Whether an earlier run had already completed, so that nothing was trained.
+        serving: For a repeated run, the name of the current production version.
     """
 
-    record: NightRecord
+    record: RunRecord
     path: str | None = None
     repeated: bool = False
     serving: str | None = None
 
     @property
     def decision(self) -> str:
-        """See the class."""
+        """The outcome: "promoted", "kept" if the production version was not replaced, or "planned" for a dry run."""
         return str(self.record["decision"])
 
     def __repr__(self) -> str:
         as_of, reason = self.record["as_of"], self.record["reason"]
         if self.repeated:
             other = self.serving not in (None, self.record["version"])
-            now = f" Now version {self.serving} is in service." if other else ""
-            return f"{as_of} was done before: {reason}{now} Nothing was trained now; --force repeats it."
+            now = f" Version {self.serving} is now in production." if other else ""
+            return f"{as_of} has already run: {reason}{now} Use --force (force=True in Python) to repeat it."
         warnings = (f"warning: {text}" for text in self.record["checks"]["warnings"])
         return "\n".join([f"{as_of}: {reason}", f"plan: {self.record['window']['plan']}.", *warnings])
 
 
-class NightRun:
-    """One run for the night `as_of`, from the plan to the record. force: whether it may have been done before.
+class RetrainRun:
+    """Executes one retraining run. See `retrain` for the arguments."""
 
-    anew: whether to leave the weights of the version in service alone, as new features or another network ask for.
-    """
-
-    def __init__(self, config: Config, registry: Registry, lake: Lake, as_of: str, force: bool, anew: bool) -> None:
+    def __init__(
+        self, config: Config, registry: Registry, lake: Lake, as_of: str, force: bool, from_scratch: bool
+    ) -> None:
         self.config, self.registry, self.lake, self.as_of = config, registry, lake, as_of
-        self.force, self.anew = force, anew
-        self.record: NightRecord = {"as_of": as_of, "began": _now()}
+        self.force, self.from_scratch = force, from_scratch
+        self.record: RunRecord = {"as_of": as_of, "began": _now()}
         self.phases = Phases()
+        self._settings = redact(to_dict(config))  # also registers the secrets, so that error messages mask them
+        self._models: dict[str, TrainedModel] = {}
 
-    def run(self) -> Night:
-        """Train, judge, publish, and put in service what is good enough.
-
-        Errors: DataError where nothing is new, or where a check stops the night; those of `fit`. The registry is then
-        as it was, but for a record that says so.
-        """
+    def run(self) -> RetrainResult:
+        """Train, evaluate and publish a version, and promote it if it passes. Failures are recorded and re-raised."""
         with self.phases, self.registry.lock() as lock:
             champion = self.registry.current()
             try:
-                if found := self._before():
-                    return found
+                if previous := self._find_previous_result():
+                    return previous
                 try:
-                    version = self._trained(champion, self._start(champion), lock)
+                    version = self._train_and_publish(champion, self._choose_parent(champion), lock)
                 except BaseException as e:
-                    self._failed(e)
+                    self._record_failure(e)
                     raise
-                return self._concluded(version)
+                return self._finish(version)
             finally:
-                self._tidy()
+                self._run_maintenance()
 
-    def plan(self) -> Night:
-        """What `run` would train on, and what the checks say; nothing is written. Errors: as `run`."""
+    def plan(self) -> RetrainResult:
+        """Perform a dry run: choose the window and check the data, but write nothing."""
         with self.phases:
             champion = self.registry.current()
-            self._planned(champion, self._start(champion))
-        return Night(self.record | {"decision": "planned", "reason": "a dry run: nothing was trained or written."})
+            self._prepare(champion, self._choose_parent(champion))
+        return RetrainResult(
+            self.record | {"decision": "planned", "reason": "dry run; nothing was trained or written."}
+        )
 
-    def _before(self) -> Night | None:
-        """What an earlier run for the same night has come to; one that died after it had published is concluded."""
+    def _find_previous_result(self) -> RetrainResult | None:
+        """Return the result of an earlier run for `as_of`, finishing it if it crashed after publishing."""
         if self.force:
             return None
-        done = [record for record in records_of(self.registry, self.as_of) if record["decision"] in FINAL]
+        done = [record for record in find_records(self.registry, self.as_of) if record["decision"] in FINAL]
         if done:
             current = self.registry.current()
-            return Night(done[-1], repeated=True, serving=None if current is None else current.name)
+            return RetrainResult(done[-1], repeated=True, serving=None if current is None else current.name)
         latest = self.registry.latest()
         if latest is None or latest.about.get("as_of") != self.as_of:
             return None
-        log.warning("an earlier run for %s has published version %s and died; going on there", self.as_of, latest.name)
-        return self._concluded(latest)
+        log.warning(
+            "Finishing an earlier run for %s, which stopped after publishing version %s", self.as_of, latest.name
+        )
+        return self._finish(latest)
 
-    def _start(self, champion: Version | None) -> Version | None:
-        """The version whose weights are trained further. Errors: DataError where a later night has been."""
-        now, start = self._order(self.as_of), champion
-        if champion is not None and self._order(champion.about["as_of"]) > now:
+    def _choose_parent(self, champion: Version | None) -> Version | None:
+        """Choose the version to warm-start from. Raise DataError if production is newer than `as_of`."""
+        now, start = self._sort_key(self.as_of), champion
+        if champion is not None and self._sort_key(champion.about["as_of"]) > now:
             raise DataError(
-                f"version {champion.name} in service is as of {champion.about['as_of']}, later than {self.as_of}, and "
-                "knows what that night would be judged on. To repeat the nights since, go back to an earlier version "
-                f"first: python -m sparkdl registry rollback {self.registry.root} --to VERSION."
+                f"The production version {champion.name} is as of {champion.about['as_of']}, later than {self.as_of}, "
+                "so it may have been trained on this run's holdout. Roll back to an earlier version first: "
+                f"sparkdl registry rollback {self.registry.root} --to VERSION."
             )
-        while start is not None and self._order(start.about["as_of"]) == now:  # only by force
+        while start is not None and self._sort_key(start.about["as_of"]) == now:  # happens only with force
             start = None if start.parent is None else self.registry.version(start.parent)
-        return None if self.anew else start
+        return None if self.from_scratch else start
 
-    def _order(self, value: str) -> Any:
+    def _sort_key(self, value: str) -> Any:
         assert self.config.lake is not None
-        return typed(value, self.config.lake.type)
+        return parse_value(value, self.config.lake.type)
 
-    def _planned(self, champion: Version | None, start: Version | None) -> tuple[Manifest, Window, Any, NightFindings]:
-        """What there is, what to do with it, the rows, and what the checks have found."""
-        config, before = self.config, self._noted(start, MANIFEST)
+    def _prepare(self, champion: Version | None, start: Version | None) -> tuple[Manifest, Window, Any, CheckResults]:
+        """Plan and check the run. Return the new version's manifest, the window, its rows and the check results."""
+        config, before = self.config, self._read_json(start, MANIFEST)
         self.phases.begin("plan", f"{self.as_of}: listing the lake's partitions")
         seen = self.lake.manifest(self.as_of)
-        known = None if before is None else Manifest.from_json(before)
-        rival = None if champion == start else self._noted(champion, MANIFEST)
-        other = None if rival is None else Manifest.from_json(rival)
-        window = plan_window(config.window, config.evaluation, seen, known, other)
-        rows = self.lake.rows(seen, window)
+        known = None if before is None else self.lake.reconcile(seen, Manifest.from_json(before))
+        rival = None if champion == start else self._read_json(champion, MANIFEST)
+        production = None if rival is None else Manifest.from_json(rival)
+        window = plan_window(config.window, config.evaluation, seen, known, production)
+        rows = self.lake.rows(seen, window, info=None if start is None else self._load_model(start).data)
         log.info("%s: %s", self.as_of, window)
         self.phases.begin("check", "checking the new rows")
-        found = self.lake.check(rows, window, self._noted(start, STATISTICS))
-        warnings = [*window.notices, *found.warnings]
+        seen = self.lake.verify(seen, window, rows)
+        report = self.lake.check(rows, window, self._read_json(start, STATISTICS))
+        warnings = [*window.notices, *report.warnings]
         if known is not None and known.kind != seen.kind:
-            how = f"Earlier versions read the lake as {known.kind}, this one as {seen.kind}"
-            warnings.insert(0, f"{how}: partitions that they knew count as unchanged.")
+            change = f"Earlier versions read the lake as {known.kind}, this one as {seen.kind}"
+            warnings.insert(0, f"{change}: partitions that were already trained on are assumed to be unchanged.")
         self.record |= {
-            "window": {"plan": str(window)} | {name: len(values) for name, values in _parts(window)},
-            "rows": sum(found.rows.get(value, 0) for value in window.fresh),
-            "checks": {"warnings": warnings, "stops": [*found.stops], "drift": dict(found.drift)},
+            "window": {"plan": str(window)} | {name: len(values) for name, values in _iter_partition_groups(window)},
+            "rows": sum(report.rows.get(value, 0) for value in window.fresh),
+            "checks": {
+                "warnings": warnings,
+                "stops": [*report.stops],
+                "drift": dict(report.drift),
+                "drifted": [*report.moved],
+            },
         }
-        if found.stops:
-            raise DataError(f"the checks of {self.as_of} stop the night: {' '.join(found.stops)}")
+        if report.stops:
+            raise DataError(f"Data checks stopped the run for {self.as_of}: {' '.join(report.stops)}")
         trained = known or Manifest(seen.kind, seen.type)
-        return trained.plus(seen.counted(found.rows), window.train), window, rows, found
+        return trained.plus(seen.with_row_counts(report.rows), window.train), window, rows, report
 
-    def _trained(self, champion: Version | None, start: Version | None, lock: Lock) -> Version:
-        """A new version, published with what was found out about it."""
-        manifest, _, rows, found = self._planned(champion, start)
-        other = None if champion is None else load(champion.model)
-        if other is not None:  # what would fail in the end fails now
-            check_comparable(other, self.config.data.spec.label, self.config.evaluation.metric)
-        trained = train_further(self.config, self.registry, rows.train, start, manifest, self.phases)
+    def _train_and_publish(self, champion: Version | None, start: Version | None, lock: Lock) -> Version:
+        """Train and evaluate a candidate, and publish it as a new version."""
+        manifest, _, rows, report = self._prepare(champion, start)
+        production = None if champion is None else self._load_model(champion)
+        if production is not None:  # fail before training instead of after it
+            check_comparable(production, self.config.data.spec.label, self.config.evaluation.metric)
+        trained = train_candidate(self.config, self.registry, rows.train, start, manifest, self.phases)
         self.phases.begin("evaluate", "comparing the versions")
-        verdict = challenge(trained.model, other, rows.holdout, rows.older, self.config.evaluation)
+        verdict = evaluate_candidate(trained.model, production, rows.holdout, rows.older, self.config.evaluation)
         if lock.lost:
-            raise TrainingError(f"another run has taken over {self.registry.root}: this one gave no sign of life.")
+            raise TrainingError(
+                f"The lock on {self.registry.root} expired and another run took over. Nothing was saved."
+            )
 
         def write(folder: str) -> None:
             trained.write(self.registry.files, folder)
-            for name, value in ((MANIFEST, manifest.to_json()), (STATISTICS, found.statistics)):
+            for name, value in ((MANIFEST, manifest.to_json()), (STATISTICS, report.statistics)):
                 self.registry.files.write_bytes(posixpath.join(folder, name), sealed(jsonable(value)))
-            found.write_report(self.registry.files, posixpath.join(folder, "report"))
+            report.write_report(self.registry.files, posixpath.join(folder, "report"))
 
         self.phases.begin("publish", "publishing")
-        return self.registry.publish(write, jsonable(self._about(champion, start, verdict)))
+        return self.registry.publish(write, jsonable(self._build_metadata(champion, start, verdict)))
 
-    def _about(self, champion: Version | None, start: Version | None, verdict: Verdict) -> dict[str, Any]:
-        """What a version notes about itself."""
+    def _build_metadata(self, champion: Version | None, start: Version | None, verdict: Verdict) -> dict[str, Any]:
+        """Build the contents of the new version's `version.json`."""
         software = {"sparkdl": sparkdl.__version__, "python": platform.python_version()}
         return self.record | {
             "seconds": self.phases.seconds,
@@ -227,65 +249,74 @@ class NightRun:
             "evaluation": verdict.to_json(),
             "told": str(verdict),
             "software": software | {"numpy": np.__version__, "pyspark": pyspark.__version__},
-            "config": to_dict(self.config),
+            "config": self._settings,
         }
 
-    def _concluded(self, version: Version) -> Night:
-        """Put the version in service if it is good enough, and write the record."""
+    def _finish(self, version: Version) -> RetrainResult:
+        """Promote the version if it passed evaluation, then write the run record."""
         about, current = version.about, self.registry.current()
-        serves = None if current is None else current.name
+        current_name = None if current is None else current.name
         reasons = about["evaluation"]["reasons"]
-        served = any(promotion.version == version.name for promotion in self.registry.promotions())
-        if serves == version.name or (not reasons and not served and self._promoted(version)):
-            place = f" in place of {about['replaces']}" if about["replaces"] else ""
-            decision, reason = "promoted", f"version {version.name} is in service{place}. {about['told']}."
+        was_promoted = any(promotion.version == version.name for promotion in self.registry.promotions())
+        if current_name == version.name or (not reasons and not was_promoted and self._promote(version)):
+            replacement = f", replacing {about['replaces']}" if about["replaces"] else ""
+            decision, reason = "promoted", f"version {version.name} was promoted{replacement}. {about['told']}."
         else:
-            since = "after it" if served else "while it was trained"
-            why = "; ".join(reasons) or f"version {serves} was put in service {since}"
-            stays = "No version is in service." if serves is None else f"Version {serves} stays in service."
-            decision, reason = "kept", f"version {version.name} does not serve: {why}. {stays} {about['told']}."
+            since = "after it" if was_promoted else "during this run"
+            why = "; ".join(reasons) or f"version {current_name} was promoted {since}"
+            stays = (
+                "No version is in production."
+                if current_name is None
+                else f"Version {current_name} stays in production."
+            )
+            decision, reason = "kept", f"version {version.name} was not promoted: {why}. {stays} {about['told']}."
         record = {key: value for key, value in about.items() if key not in NOT_RECORDED}
         record["evaluation"] = {k: v for k, v in about["evaluation"].items() if k != "slices"}
         record["seconds"] = {**about["seconds"], **self.phases.seconds}
         record |= {"version": version.name, "decision": decision, "reason": reason, "ended": _now()}
-        forget_work(self.registry)
-        return Night(record, add_record(self.registry, record))  # last: with it the night is done
+        delete_checkpoints(self.registry)
+        return RetrainResult(record, add_record(self.registry, record))  # written last: it marks the run as complete
 
-    def _promoted(self, version: Version) -> bool:
+    def _promote(self, version: Version) -> bool:
         return self.registry.promote(version.name, version.about["replaces"], version.about["told"])
 
-    def _failed(self, error: BaseException) -> None:
-        """Write the record of a run that has come to nothing."""
+    def _record_failure(self, error: BaseException) -> None:
+        """Write the record of a run that ended with an error."""
         decision = "stopped" if isinstance(error, DataError) else "failed"
         decision = "interrupted" if isinstance(error, KeyboardInterrupt) else decision
-        reason, seconds = str(error) or type(error).__name__, self.phases.seconds
+        reason, seconds = redact_text(str(error)) or type(error).__name__, self.phases.seconds
         try:
-            told = {"seconds": seconds, "decision": decision, "reason": reason, "ended": _now()}
-            add_record(self.registry, self.record | told)
-        except Exception as e:  # the first error counts
-            log.warning("no record of the run for %s could be written: %s", self.as_of, e)
+            outcome = {"seconds": seconds, "decision": decision, "reason": reason, "ended": _now()}
+            add_record(self.registry, self.record | outcome)
+        except Exception as e:  # keep the original error
+            log.warning("Could not write the run record for %s: %s", self.as_of, e)
 
-    def _tidy(self) -> None:
-        """What follows from a night; none of it is worth one."""
+    def _run_maintenance(self) -> None:
+        """Prune old versions, rebuild the HTML report and sync MLflow. Failures are only logged."""
         settings = self.config.registry
         assert settings is not None
-        for what, act in (
-            ("old versions are still there", lambda: self.registry.retire(settings.keep)),
-            ("the page of nights was not written", lambda: write_page(self.registry)),
-            ("MLflow has not heard of it", lambda: settings.mlflow and mirror(self.registry, settings.mlflow)),
+        for what, action in (
+            ("prune old versions", lambda: self.registry.retire(settings.keep)),
+            ("write the HTML report", lambda: write_page(self.registry)),
+            ("update MLflow", lambda: settings.mlflow and mirror(self.registry, settings.mlflow)),
         ):
             try:
-                act()
+                action()
             except Exception as e:
-                log.warning("%s: %s", what, e)
+                log.warning("Could not %s: %s", what, redact_text(str(e)))
 
-    def _noted(self, version: Version | None, name: str) -> dict[str, Any] | None:
-        """What a version's folder holds under this name."""
+    def _load_model(self, version: Version) -> TrainedModel:
+        if version.name not in self._models:
+            self._models[version.name] = load(version.model)
+        return self._models[version.name]
+
+    def _read_json(self, version: Version | None, name: str) -> dict[str, Any] | None:
+        """Read a JSON file from a version's folder, or return None if there is no version."""
         return None if version is None else self.registry.note(version, name)
 
 
-def _parts(window: Window) -> Iterator[tuple[str, tuple[str, ...]]]:
-    """The partitions of a window by what is done with them, and by what has changed."""
+def _iter_partition_groups(window: Window) -> Iterator[tuple[str, tuple[str, ...]]]:
+    """Yield a window's partitions by role and by type of change."""
     for name in ("train", "fresh", "replay", "holdout", "older"):
         yield name, getattr(window, name)
     yield from window.changes._asdict().items()

@@ -1,4 +1,4 @@
-"""The training of a night: on from a version's weights, and from its own checkpoints where it was interrupted."""
+"""The training step of a retraining run: warm start from the parent version, or resume from a checkpoint."""
 
 from __future__ import annotations
 
@@ -11,56 +11,60 @@ from typing import Any, NamedTuple
 from sparkdl.api import TrainedModel
 from sparkdl.api.training.from_config import checkpoint_plan, fit_config
 from sparkdl.config import Config, to_dict
+from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.registry.store import Registry, Version
-from sparkdl.lake.run.optimizer_state import OptimizerState, read_slots
+from sparkdl.lake.run.optimizer_state import OptimizerState, read_optimizer_state
 from sparkdl.lake.run.phases import Phases
-from sparkdl.storage.files import Files
+from sparkdl.storage.files import Files, list_folder
 from sparkdl.storage.records import jsonable
 from sparkdl.train import INTERRUPTED, Task
 
-__all__ = ["Trained", "forget_work", "train_further"]
+__all__ = ["Candidate", "delete_checkpoints", "train_candidate"]
 
-WORK = "work"  # folder of the checkpoints of a run that has not ended
-OPTIMIZER = "optimizer.safetensors"  # beside a version's model
-WEIGHTS = (("data", "features"), ("data", "columns"))  # settings, beside [model], that weights go with
-NO_MATTER = ("evaluation", "checks", "registry")  # sections that do not change what is computed
+WORK = "work"  # registry subfolder for the checkpoints of an unfinished run
+OPTIMIZER = "optimizer.safetensors"  # in a version's folder
+SHAPE_KEYS = (("data", "features"), ("data", "columns"))  # keys outside [model] that determine weight shapes
+IGNORED_SECTIONS = ("evaluation", "checks", "registry")  # sections that do not invalidate checkpoints
 
 
-class Trained(NamedTuple):
-    """What a night has trained. optimizer: its state, None where the registry does not keep it."""
+class Candidate(NamedTuple):
+    """A newly trained model and its optimizer state, which is None unless the registry stores it."""
 
     model: TrainedModel
     optimizer: OptimizerState | None
 
     def write(self, files: Files, folder: str) -> None:
-        """Write both into a version's folder."""
+        """Save the model and optimizer state into a version's folder."""
         self.model.save(posixpath.join(folder, "model"))
         if self.optimizer is not None:
             files.write_bytes(posixpath.join(folder, OPTIMIZER), self.optimizer.to_bytes())
 
 
-def train_further(
+def train_candidate(
     config: Config, registry: Registry, rows: Any, start: Version | None, manifest: Manifest, phases: Phases
-) -> Trained:
-    """Train the start's weights, or those that the configuration names, on these rows.
+) -> Candidate:
+    """Train on `rows`, starting from the weights of version `start` or, if it is None, as configured.
 
-    manifest: what the result will have been trained on. Checkpoints lie in the registry, in a folder that is this run's
-    own as long as data and settings are the same.
+    Checkpoints go to a registry folder named after a hash of the data and settings, so only an identical run resumes
+    from them. `manifest` lists all partitions that the result will have been trained on.
 
-    Errors: as `fit`; KeyboardInterrupt where Ctrl-C has stopped the training.
+    Raises:
+        KeyboardInterrupt: If Ctrl-C stopped the training. See `fit` for other errors.
     """
     assert config.registry is not None
     optimizer = None
     if config.registry.optimizer_state:
-        before = None if start is None else read_slots(registry.files, posixpath.join(start.folder, OPTIMIZER))
+        before = (
+            None if start is None else read_optimizer_state(registry.files, posixpath.join(start.folder, OPTIMIZER))
+        )
         optimizer = OptimizerState(before)
 
-    def known(task: Task) -> None:
+    def on_start(task: Task) -> None:
         phases.begin("train")
         if optimizer is not None:
-            optimizer.know(task)
+            optimizer.set_layout(task)
 
     phases.begin("read")
     try:
@@ -68,38 +72,45 @@ def train_further(
             config,
             rows,
             weights=config.model.weights if start is None else start.model,
-            checkpoints=replace(checkpoint_plan(config, _own_folder(config, registry, start, manifest)), resume="auto"),
+            checkpoints=replace(
+                checkpoint_plan(config, _prepare_checkpoint_folder(config, registry, start, manifest)), resume="auto"
+            ),
             callbacks=[phases.progress, *([optimizer] if optimizer else [])],
-            on_start=known,
+            on_start=on_start,
         )
     except (ConfigError, DataError, ModelFormatError) as e:
-        if start is not None and _asks_for_other_weights(config, start):
-            raise ConfigError(f"{e} Or leave the weights of version {start.name} alone: --anew.") from e
+        if start is not None and _architecture_changed(config, start):
+            raise ConfigError(
+                f"{e} The features or network differ from version {start.name}. To initialize new weights, use "
+                "--from-scratch (from_scratch=True in Python)."
+            ) from e
         raise
     if model.stop_reason == INTERRUPTED:
         raise KeyboardInterrupt
-    return Trained(model, optimizer)
+    return Candidate(model, optimizer)
 
 
-def _asks_for_other_weights(config: Config, start: Version) -> bool:
-    """Whether the network or the features are others than those of a version."""
+def _architecture_changed(config: Config, start: Version) -> bool:
+    """Return whether the configured network or features differ from a version's."""
     before, now = start.about["config"], jsonable(to_dict(config))
-    return any(before[section].get(key) != now[section].get(key) for section, key in WEIGHTS) or (
+    return any(before[section].get(key) != now[section].get(key) for section, key in SHAPE_KEYS) or (
         before["model"] != now["model"]
     )
 
 
-def forget_work(registry: Registry) -> None:
-    """Remove the checkpoints: the version that they led to has been published."""
+def delete_checkpoints(registry: Registry) -> None:
+    """Delete a run's checkpoints after its version has been published."""
     registry.files.delete(posixpath.join(registry.root, WORK))
 
 
-def _own_folder(config: Config, registry: Registry, start: Version | None, manifest: Manifest) -> str:
-    """Where this run's checkpoints lie; those of others, which nobody will go on from, are removed."""
-    settings = {k: v for k, v in to_dict(config).items() if k not in NO_MATTER}
-    ours = json.dumps([start and start.name, manifest.to_json(), settings], sort_keys=True, default=str)
-    folder, own = posixpath.join(registry.root, WORK), f"{zlib.crc32(ours.encode()):08x}"
-    for name in registry.files.listdir(folder) if registry.files.exists(folder) else ():
-        if name != own:
+def _prepare_checkpoint_folder(config: Config, registry: Registry, start: Version | None, manifest: Manifest) -> str:
+    """Return this run's checkpoint folder, and delete those of runs with other data or settings."""
+    settings = {k: v for k, v in redact(to_dict(config)).items() if k not in IGNORED_SECTIONS}  # credentials may rotate
+    identity = json.dumps(
+        [start and start.name, manifest.to_json() | {"version": None}, settings], sort_keys=True, default=str
+    )
+    folder, digest = posixpath.join(registry.root, WORK), f"{zlib.crc32(identity.encode()):08x}"
+    for name in list_folder(registry.files, folder):
+        if name != digest:
             registry.files.delete(posixpath.join(folder, name))
-    return posixpath.join(folder, own)
+    return posixpath.join(folder, digest)

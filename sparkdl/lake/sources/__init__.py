@@ -1,6 +1,6 @@
-"""Where the rows of a lake come from: files in folders, tables, SQL, and snapshots of Delta and Iceberg tables."""
+"""Data sources for retraining: partitioned folders, Spark tables, SQL queries, and Delta and Iceberg tables."""
 
 from sparkdl.lake.sources.base import LakeSource
-from sparkdl.lake.sources.opening import open_source
+from sparkdl.lake.sources.factory import open_source
 
 __all__ = ["LakeSource", "open_source"]

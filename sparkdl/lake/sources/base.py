@@ -1,4 +1,4 @@
-"""What every source of rows can do: say what there is, and read exactly that."""
+"""The `LakeSource` interface, and helpers that group data files into partitions."""
 
 from __future__ import annotations
 
@@ -12,73 +12,95 @@ from pyspark.sql import DataFrame
 
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.lake.partitions.manifest import Manifest, Partition
-from sparkdl.lake.partitions.values import canonical, typed
+from sparkdl.lake.partitions.values import normalize_value, parse_value
 
-__all__ = ["LakeFile", "LakeSource", "by_partition", "partition_of"]
+__all__ = ["LakeFile", "LakeSource", "group_by_partition", "sum_rows", "summarize_partition"]
 
 log = logging.getLogger(__name__)
 
 
 class LakeSource(Protocol):
-    """Rows in partitions, as they are at one moment."""
+    """A partitioned dataset that can list its partitions and read exactly the listed data."""
 
     def manifest(self, until: str) -> Manifest:
-        """The partitions from `lake.since` up to `until`."""
+        """List the partitions from `lake.since` through `until`."""
 
-    def read(self, seen: Manifest, values: Collection[str]) -> DataFrame:
-        """The rows of these partitions as the manifest has them, with the partition column in its declared type.
+    def read(self, seen: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
+        """Read partitions as they were when the manifest was made.
 
-        Columns are found by their names, and have a type that holds the values of all partitions. Errors: DataError
-        where that is not possible, or where a file is damaged or has changed, naming it.
+        Args:
+            seen: A result of `manifest`.
+            values: Partitions to read.
+            columns: Columns that the caller needs, or None for all. A source may return more.
+
+        Returns:
+            The rows, with columns matched by name and the partition column cast to `lake.type`.
+
+        Raises:
+            DataError: If a file is corrupt or has changed, or a column's types have no common supertype.
         """
 
-    def everything(self, seen: Manifest) -> DataFrame:
-        """All rows up to `seen.until`, of the table's version that the manifest names, whether in partitions or not."""
+    def read_all(self, seen: Manifest) -> DataFrame:
+        """Read the input of `lake.sql`: at least all rows in the manifest's range, at its table version."""
 
     def close(self) -> None:
-        """Let go of what was kept for this night; DataFrames that were read still work."""
+        """Release cached data. DataFrames that were already returned remain usable."""
 
 
 class LakeFile(NamedTuple):
-    """A file: its path, below the folder of its table where it has one, with parts joined by "/"; its size in bytes.
+    """A data file of a lake.
 
-    modified: when it was written, in ms since 1970, 0 if unknown. state: what else tells it from earlier ones, such as
-    deleted rows.
+    Attributes:
+        name: Path, relative to the lake's folder for plain files and absolute for Delta and Iceberg.
+        bytes: File size.
+        modified: Modification time in milliseconds since the Unix epoch, or 0 if unknown.
+        state: Identifies the deletion vector or delete files that apply, if any.
+        rows: Number of undeleted rows according to the table's metadata, or None if unknown.
     """
 
     name: str
     bytes: int
     modified: int = 0
     state: str = ""
+    rows: int | None = None
 
 
-def by_partition(
+def group_by_partition(
     lake: LakeConfig, until: str, files: Iterable[tuple[str | None, LakeFile]]
 ) -> dict[str, list[LakeFile]]:
-    """The files of each partition within the limits, from pairs of a partition value as it is written and a file.
+    """Group (partition value, file) pairs by canonical value, from `lake.since` through `until`.
 
-    Errors: DataError for a value that is not of the declared type.
+    Raises:
+        DataError: If a value is not of `lake.type`.
     """
-    last, found = typed(until, lake.type), dict[str, list[LakeFile]]()
-    first = None if lake.since is None else typed(lake.since, lake.type, "lake.since")
-    orders = {}
+    last, groups = parse_value(until, lake.type), dict[str, list[LakeFile]]()
+    first = None if lake.since is None else parse_value(lake.since, lake.type, "lake.since")
+    values_by_text = {}
     for text, file in files:
         if text is None:
-            log.warning("%s is left out: its %s is null", file.name, lake.partition)
+            log.warning("Skipping %s, because its %s is null", file.name, lake.partition)
             continue
-        if text not in orders:
-            value = canonical(text, lake.type, f"the partition {lake.partition}={text} of {lake.path or lake.table}")
-            order = typed(value, lake.type)
-            orders[text] = value if order <= last and (first is None or order >= first) else None  # type: ignore[operator]
-        if (known := orders[text]) is not None:
-            found.setdefault(known, []).append(file)
-    return found
+        if text not in values_by_text:
+            value = normalize_value(
+                text, lake.type, f"the partition {lake.partition}={text} of {lake.path or lake.table}"
+            )
+            order = parse_value(value, lake.type)
+            values_by_text[text] = value if order <= last and (first is None or order >= first) else None  # type: ignore[operator]
+        if (in_range := values_by_text[text]) is not None:
+            groups.setdefault(in_range, []).append(file)
+    return groups
 
 
-def partition_of(value: str, files: Sequence[LakeFile]) -> Partition:
-    """The partition that holds these files."""
-    text = "".join(f"{name} {size} {modified} {state}\n" for name, size, modified, state in sorted(files))
+def summarize_partition(value: str, files: Sequence[LakeFile]) -> Partition:
+    """Summarize a partition's files as a manifest entry."""
+    text = "".join(f"{name} {size} {modified} {state}\n" for name, size, modified, state, _ in sorted(files))
     latest = max(f.modified for f in files)
     newest = datetime.fromtimestamp(latest / 1000, timezone.utc).isoformat(timespec="seconds") if latest else ""
     digest = blake2b(text.encode(), digest_size=8).hexdigest()
-    return Partition(value, digest, len(files), sum(f.bytes for f in files), newest)
+    return Partition(value, digest, len(files), sum(f.bytes for f in files), newest, sum_rows(files))
+
+
+def sum_rows(files: Sequence[LakeFile]) -> int | None:
+    """Return the total row count of data files, or None if any file's count is unknown."""
+    counts = [file.rows for file in files if file.rows is not None]
+    return sum(counts) if len(counts) == len(files) else None

@@ -1,108 +1,106 @@
-"""Delta tables without Delta's own jar: `deltalake` reads the log, Spark the files that it names."""
+"""Delta tables, read by the deltalake package without Delta's Spark connector."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Collection
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
+from urllib.parse import unquote
 
 import pyarrow as pa
-from pyspark.sql import DataFrame, SparkSession
-from pyspark.sql import functions as F
-from pyspark.sql.types import StructField, StructType
 
 from sparkdl.config.retraining import LakeConfig
-from sparkdl.data.spark.columns import named_column
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.sources.base import LakeFile
-from sparkdl.lake.sources.settings import listed_quickly
-from sparkdl.lake.sources.snapshots import Snapshot, text_options
+from sparkdl.lake.sources.snapshots import Scan, format_partition_value, split_by_size, stringify_options
 
-__all__ = ["delta_snapshot"]
+__all__ = ["DeltaSnapshot", "import_deltalake"]
 
-UNDERSTOOD = {"deletionVectors", "columnMapping", "timestampNtz", "v2Checkpoint", "vacuumProtocolCheck"}
-FILE, ROW = "__file", "__row"  # columns that tie a row to its file while it is read
+MIN_VERSION = (1, 7)  # earlier versions omit deletion vectors from their list of files
+READER_FEATURES = {"deletionVectors", "columnMapping", "timestampNtz", "v2Checkpoint", "vacuumProtocolCheck"}
+PARTITIONS_PER_SCAN = 64  # bounds the depth of the predicate
 
 
-def delta_snapshot(spark: SparkSession, lake: LakeConfig, version: str | None) -> Snapshot:
-    """The table at `lake.path` in that version, or its newest.
-
-    Errors: ConfigError without the package `deltalake`; DataError where there is no table, or one that needs a reader
-    with abilities that this one lacks.
-    """
+def import_deltalake() -> Any:
+    """Import deltalake, raising ConfigError if it is missing or too old."""
+    fix = "Run pip install --upgrade 'sparkdl-train[delta]' on the driver and the executors."
     try:
-        from deltalake import DeltaTable
-        from deltalake.exceptions import DeltaError
+        import deltalake
     except ImportError as e:
-        raise ConfigError("lake.format = \"delta\" needs deltalake: pip install 'sparkdl-train[delta]'.") from e
-    assert lake.path is not None
-    try:
-        table = DeltaTable(lake.path, None if version is None else int(version), text_options(lake) or None)
-    except (DeltaError, OSError) as e:
-        raise DataError(f"{lake.path} cannot be read as a Delta table: {e}") from e
-    if unknown := {*(table.protocol().reader_features or ())} - UNDERSTOOD:
-        raise DataError(f"{lake.path} needs a reader with {', '.join(sorted(unknown))}. Name it as lake.table instead.")
-    actions = pa.table(table.get_add_actions(flatten=True)).to_pylist()
-    paths = {uri.rpartition("/")[2]: uri for uri in table.file_uris()}
-    parts = table.metadata().partition_columns
-    files = {_file(action, paths): {name: action[f"partition.{name}"] for name in parts} for action in actions}
-
-    def rows(wanted: Collection[LakeFile]) -> DataFrame:
-        return _rows(spark, table, {file: files[file] for file in wanted})
-
-    named = [(_text(values.get(lake.partition)), file) for file, values in files.items()]
-    return Snapshot(str(table.version()), lake.partition in parts, named, rows)
+        raise ConfigError(f"Delta tables require the deltalake package. {fix}") from e
+    if tuple(map(int, re.findall(r"\d+", deltalake.__version__)[:2])) < MIN_VERSION:
+        raise ConfigError(f"Delta tables require deltalake 1.7 or newer; got {deltalake.__version__}. {fix}")
+    return deltalake
 
 
-def _file(action: dict[str, Any], paths: dict[str, str]) -> LakeFile:
-    """A file by its own name, which is unique in a table, and the rows that were deleted from it."""
-    deleted = [action.get(f"deletion_vector.{name}") for name in ("storageType", "pathOrInlineDv", "offset")]
-    path = paths[action["path"].rpartition("/")[2]]
-    return LakeFile(path, action["size_bytes"], action["modification_time"], "" if deleted[0] is None else str(deleted))
+class DeltaSnapshot:
+    """`Snapshot` of the Delta table at `lake.path`. Raises DataError if the table uses an unsupported feature."""
+
+    def __init__(self, lake: LakeConfig, version: str | None) -> None:
+        table = import_deltalake().DeltaTable(
+            lake.path, None if version is None else int(version), stringify_options(lake)
+        )
+        if unsupported := {*(table.protocol().reader_features or ())} - READER_FEATURES:
+            raise DataError(
+                f"{lake.path} uses unsupported Delta features: {', '.join(sorted(unsupported))}. Install Delta's Spark "
+                "connector and set lake.table instead of lake.path and lake.format."
+            )
+        self.version = str(table.version())
+        self.partitioned = lake.partition in table.metadata().partition_columns
+        self.schema = pa.schema(table.schema().to_arrow())
+        self.files: list[tuple[str | None, LakeFile]] = []
+        self._scan = partial(_scan_partitions, lake, table.table_uri, table.version())
+        self._predicates: dict[LakeFile, str] = {}
+        root = unquote(table.table_uri).removeprefix("file://").rstrip("/")
+        actions = pa.table(table.get_add_actions(flatten=False))
+        keys = ("path", "size_bytes", "modification_time", "num_records", "partition", "deletion_vector")
+        for action in actions.select([key for key in keys if key in actions.column_names]).to_pylist():
+            file, values = _describe_file(root, action), action.get("partition") or {}
+            self.files.append((format_partition_value(values.get(lake.partition), lake.type), file))
+            self._predicates[file] = _build_predicate(values)
+
+    def plan_scans(self, files: Sequence[LakeFile], slots: int) -> list[tuple[Scan, list[LakeFile]]]:
+        # deltalake scans by predicate and not by file, so a Delta partition is the smallest unit of work.
+        groups: dict[str, list[LakeFile]] = {}
+        for file in files:
+            groups.setdefault(self._predicates[file], []).append(file)
+        sizes = [sum(file.bytes for file in group) for group in groups.values()]
+        return [
+            (partial(self._scan, predicates), [file for predicate in predicates for file in groups[predicate]])
+            for predicates in split_by_size(list(groups), sizes, slots)
+        ]
 
 
-def _text(value: Any) -> str | None:
-    return None if value is None else str(value)
+def _describe_file(root: str, action: Mapping[str, Any]) -> LakeFile:
+    """Convert an add action of the log. Stored manifests hash these fields, so their text must not change."""
+    vector, rows = action.get("deletion_vector") or {}, action.get("num_records")
+    state = ""
+    if vector.get("storageType"):
+        state = str([vector[key] for key in ("storageType", "pathOrInlineDv", "offset")])
+        rows = None if rows is None else rows - vector["cardinality"]
+    return LakeFile(f"{root}/{unquote(action['path'])}", action["size_bytes"], action["modification_time"], state, rows)
 
 
-def _rows(spark: SparkSession, table: Any, files: dict[LakeFile, dict[str, Any]]) -> DataFrame:
-    """The rows of these files, under the columns' present names, without deleted ones.
-
-    Files do not hold partition columns, and need not lie in folders named after them: the log tells the values.
-    """
-    logical = StructType.fromJson(json.loads(table.schema().to_json()))  # Delta keeps Spark's own JSON
-    parts = next(iter(files.values()), {})
-    held = [field for field in logical if field.name not in parts]
-    physical = [field.metadata.get("delta.columnMapping.physicalName", field.name) for field in held]
-    if not files:
-        return spark.createDataFrame([], logical)
-    schema = StructType([StructField(name, field.dataType) for name, field in zip(physical, held, strict=True)])
-    with listed_quickly(spark):
-        df = spark.read.schema(schema).parquet(*(file.name for file in files))
-    columns = [named_column(name).alias(field.name) for name, field in zip(physical, held, strict=True)]
-    place = (F.col("_metadata.file_name").alias(FILE), F.col("_metadata.row_index").alias(ROW))
-    df = df.select(*columns, *place)
-    names = [file.name.rpartition("/")[2] for file in files]
-    if any(file.state for file in files):
-        df = df.join(F.broadcast(_deleted(spark, table, {*names})), [FILE, ROW], "left_anti")
-    if parts:
-        values = pa.table({FILE: names} | {name: [v[name] for v in files.values()] for name in parts})
-        df = df.join(F.broadcast(spark.createDataFrame(values)), FILE)
-    return df.select(*(named_column(field.name) for field in logical))
+def _build_predicate(values: Mapping[str, Any]) -> str:
+    """Build the DataFusion SQL that selects one partition. Float and binary columns have no exact literal to match."""
+    terms = []
+    for name, value in values.items():
+        column = '"' + name.replace('"', '""') + '"'
+        if value is None:
+            terms.append(f"{column} IS NULL")
+        elif isinstance(value, float | bytes):
+            terms.append(f"{column} IS NOT NULL")
+        else:
+            literal = str(value) if isinstance(value, int) else "'" + str(value).replace("'", "''") + "'"
+            terms.append(f"{column} = {literal}")
+    return " AND ".join(terms)
 
 
-def _deleted(spark: SparkSession, table: Any, names: set[str]) -> DataFrame:
-    """Which rows of these files have been deleted."""
-    from deltalake.exceptions import DeltaError
-
-    found: dict[str, list[Any]] = {FILE: [], ROW: []}
-    try:
-        vectors = pa.table(table.deletion_vectors()).to_pylist()
-    except DeltaError as e:
-        raise DataError(f"which rows of {table.table_uri} were deleted cannot be read: {e}") from e
-    for vector in vectors:
-        if (name := vector["filepath"].rpartition("/")[2]) in names:
-            gone = [row for row, kept in enumerate(vector["selection_vector"]) if not kept]
-            found[FILE] += [name] * len(gone)
-            found[ROW] += gone
-    return spark.createDataFrame(pa.table(found, schema=pa.schema([(FILE, pa.string()), (ROW, pa.int64())])))
+def _scan_partitions(
+    lake: LakeConfig, uri: str, version: int, predicates: Sequence[str], columns: Sequence[str]
+) -> Iterator[pa.RecordBatch]:
+    table = import_deltalake().DeltaTable(uri, version, stringify_options(lake))
+    for start in range(0, len(predicates), PARTITIONS_PER_SCAN):
+        predicate = " OR ".join(predicates[start : start + PARTITIONS_PER_SCAN])
+        yield from map(pa.record_batch, table.scan(list(columns), predicate or None))

@@ -1,99 +1,142 @@
-"""Iceberg tables without Iceberg's own jar: `pyiceberg` reads the metadata, Spark the files that they name."""
+"""Iceberg tables, read by the pyiceberg package without Iceberg's Spark connector."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from datetime import date, datetime, timedelta
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import datetime, timedelta
+from functools import partial
+from importlib.util import find_spec
 from typing import Any
 
-from pyspark.sql import DataFrame, SparkSession
-from pyspark.sql.pandas.types import from_arrow_schema
-from pyspark.sql.types import StructField, StructType
+import pyarrow as pa
 
 from sparkdl.config.retraining import LakeConfig
+from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.sources.base import LakeFile
-from sparkdl.lake.sources.settings import listed_quickly
-from sparkdl.lake.sources.snapshots import Snapshot, text_options
+from sparkdl.lake.sources.snapshots import Scan, format_partition_value, split_by_size, stringify_options
 
-__all__ = ["iceberg_snapshot"]
+__all__ = ["IcebergSnapshot"]
 
-ID = "parquet.field.id"  # where Spark looks for the number by which Iceberg knows a column
+EPOCH = datetime(1970, 1, 1)
+TIME_TRANSFORMS = ("hour", "day", "month", "year")
 
 
-def iceberg_snapshot(spark: SparkSession, lake: LakeConfig, version: str | None) -> Snapshot:
-    """The table `lake.table` of the catalog that `lake.options` describe, or the one at `lake.path`, in that version.
+class IcebergSnapshot:
+    """`Snapshot` of the Iceberg table at `lake.path`, or of `lake.table` in the catalog that `lake.options` define.
 
-    Errors: ConfigError without the package `pyiceberg`; DataError where there is no table, or one with files of deleted
-    rows.
+    With hidden partitioning such as `day(ts)`, `lake.partition` may name the partition field (`ts_day`) or its source
+    column (`ts`). The column of that name then holds the start of each row's period.
     """
-    try:
-        from pyiceberg.exceptions import NoSuchTableError
-    except ImportError as e:
-        raise ConfigError("lake.format = \"iceberg\" needs pyiceberg: pip install 'sparkdl-train[iceberg]'.") from e
-    try:
-        table = _table(lake)
-    except (NoSuchTableError, OSError, ValueError) as e:
-        raise DataError(f"{lake.path or lake.table} cannot be read as an Iceberg table: {e}") from e
-    newest = table.current_snapshot()
-    if newest is None:
-        raise DataError(f"{lake.path or lake.table} holds no rows yet.")
-    number = newest.snapshot_id if version is None else int(version)
-    scan = table.scan(snapshot_id=number)
-    tasks = list(scan.plan_files())
-    if any(task.delete_files for task in tasks):
-        raise DataError(
-            f"{lake.path or lake.table} has files of deleted rows, which only Iceberg's own reader applies. Compact it "
-            "(rewrite_data_files); or name it as lake.table, without lake.format, in a session with Iceberg's jar."
-        )
-    places = {spec_id: _place(table, spec, lake.partition) for spec_id, spec in table.specs().items()}
-    files = [(_value(task.file, places), LakeFile(task.file.file_path, task.file.file_size_in_bytes)) for task in tasks]
 
-    def rows(wanted: Collection[LakeFile]) -> DataFrame:
-        return _rows(spark, scan.projection(), [file.name for file in wanted])
+    def __init__(self, lake: LakeConfig, version: str | None) -> None:
+        table = _load_table(lake)
+        latest = table.current_snapshot()
+        if latest is None:
+            raise DataError(f"The Iceberg table {lake.path or lake.table} has no rows yet.")
+        self.version = version or str(latest.snapshot_id)
+        # A scan of an explicit snapshot uses that snapshot's schema, and would miss a later rename.
+        scan = table.scan(snapshot_id=None if int(self.version) == latest.snapshot_id else int(self.version))
+        tasks, schema = _plan_files(scan, lake), scan.projection()
+        specs = table.specs()
+        fields = {id_: _find_partition_field(specs[id_], schema, lake) for id_ in {t.file.spec_id for t in tasks}}
+        units = {None if field is None else field[1] for field in fields.values()}
+        same_period = len(units) < 2 or (lake.type == "date" and units <= {"microsecond", "hour", "day"})
+        self.schema = schema.as_arrow()
+        is_column = lake.partition in self.schema.names
+        # A query sees the table's own columns, so a month's files cannot stand for one value of a date column there.
+        coarse_query = lake.sql is not None and is_column and bool(units & {"month", "year"})
+        self.partitioned = None not in units and same_period and not coarse_query and (is_column or bool(tasks))
+        derive = self.partitioned and (not is_column or (lake.sql is None and bool(units & {*TIME_TRANSFORMS})))
+        self.files: list[tuple[str | None, LakeFile]] = []
+        self._tasks: dict[LakeFile, tuple[Any, dict[str, Any]]] = {}
+        for task in tasks:
+            field, file = fields[task.file.spec_id], _describe_file(task)
+            value = None if field is None else _decode_value(task.file.partition[field[0]], field[1])
+            self.files.append((format_partition_value(value, lake.type), file))
+            self._tasks[file] = task, {lake.partition: value} if derive else {}
+        if derive and not is_column:
+            self.schema = self.schema.append(pa.field(lake.partition, pa.timestamp("us")))
+        self._scan = partial(_scan_files, table.metadata, dict(table.io.properties), schema)
 
-    return Snapshot(str(number), all(places[task.file.spec_id] for task in tasks), files, rows)
+    def plan_scans(self, files: Sequence[LakeFile], slots: int) -> list[tuple[Scan, list[LakeFile]]]:
+        groups = split_by_size(files, [file.bytes for file in files], slots)
+        return [(partial(self._scan, [self._tasks[file] for file in group]), group) for group in groups]
 
 
-def _table(lake: LakeConfig) -> Any:
+def _load_table(lake: LakeConfig) -> Any:
+    if not find_spec("pyiceberg"):
+        raise ConfigError("Iceberg tables require pyiceberg: pip install 'sparkdl-train[iceberg]' on every node.")
     from pyiceberg.catalog import load_catalog
     from pyiceberg.table import StaticTable
 
     if lake.path is not None:
-        return StaticTable.from_metadata(lake.path, text_options(lake))
+        return StaticTable.from_metadata(lake.path, stringify_options(lake))
     assert lake.table is not None
-    return load_catalog(**text_options(lake)).load_table(lake.table)
+    return load_catalog(**stringify_options(lake)).load_table(lake.table)
 
 
-def _place(table: Any, spec: Any, name: str) -> tuple[int, str] | None:
-    """Where a file's partition has the column's value, and its type; None where it is not partitioned by the value."""
-    column = table.schema().find_field(name)
-    for place, field in enumerate(spec.fields):
-        same = ("identity", "day") if str(column.field_type) == "date" else ("identity",)
-        if field.source_id == column.field_id and str(field.transform) in same:
-            return place, str(column.field_type)
+def _plan_files(scan: Any, lake: LakeConfig) -> list[Any]:
+    """List the scan's data files, rejecting equality deletes and formats other than Parquet."""
+    fix = "Rewrite its data files, or install Iceberg's Spark connector and set lake.table without lake.format."
+    try:
+        tasks = list(scan.plan_files())
+    except (ValueError, NotImplementedError) as e:
+        raise DataError(f"pyiceberg cannot read {lake.path or lake.table}: {e}. {fix}") from e
+    unsupported = {f"{task.file.file_format.name} files" for task in tasks} - {"PARQUET files"}
+    unsupported |= {"equality deletes" for task in tasks for file in task.delete_files if file.equality_ids}
+    if unsupported:
+        raise DataError(
+            f"{lake.path or lake.table} has {' and '.join(sorted(unsupported))}, which are unsupported. {fix}"
+        )
+    return tasks
+
+
+def _find_partition_field(spec: Any, schema: Any, lake: LakeConfig) -> tuple[int, str] | None:
+    """Return the position of `lake.partition` in a partition spec and its time unit ("" if it is not a time)."""
+    for position, field in enumerate(spec.fields):
+        transform, source = str(field.transform), schema.find_column_name(field.source_id)
+        if transform in TIME_TRANSFORMS and lake.partition in (source, field.name):
+            return position, transform
+        if transform == "identity" and lake.partition == source:
+            units = {"date": "day", "timestamp": "microsecond", "timestamptz": "microsecond"}
+            return position, units.get(str(schema.find_type(field.source_id)), "")
     return None
 
 
-def _value(file: Any, places: dict[int, tuple[int, str] | None]) -> str | None:
-    """The partition value of a file as text; Iceberg keeps times as numbers since 1970."""
-    if (found := places[file.spec_id]) is None or (value := file.partition[found[0]]) is None:
-        return None
-    if found[1] == "date" and isinstance(value, int):
-        return str(date(1970, 1, 1) + timedelta(value))
-    return str(datetime(1970, 1, 1) + timedelta(microseconds=value)) if found[1].startswith("timestamp") else str(value)
+def _decode_value(value: Any, unit: str) -> Any:
+    """Convert a partition value, which for times counts units since 1970, to a Python value."""
+    if not unit or not isinstance(value, int):
+        return value
+    if unit in ("month", "year"):
+        years, months = divmod(value, 12) if unit == "month" else (value, 0)
+        return datetime(1970 + years, 1 + months, 1).date()
+    start = EPOCH + timedelta(**{f"{unit}s": value})
+    return start.date() if unit == "day" else start
 
 
-def _rows(spark: SparkSession, schema: Any, paths: list[str]) -> DataFrame:
-    """The rows of these files. Columns are found by their numbers, which stay when they are renamed."""
-    kinds = from_arrow_schema(schema.as_arrow())
-    numbered = [
-        StructField(field.name, kind.dataType, True, {ID: field.field_id})
-        for field, kind in zip(schema.fields, kinds, strict=True)
-    ]
-    if not paths:
-        return spark.createDataFrame([], StructType(numbered))
-    # Read when the rows are, so it stays on; without numbers in a schema it changes nothing.
-    spark.conf.set("spark.sql.parquet.fieldId.read.enabled", "true")
-    with listed_quickly(spark):
-        return spark.read.schema(StructType(numbered)).parquet(*paths)
+def _describe_file(task: Any) -> LakeFile:
+    deletes = " ".join(sorted(file.file_path for file in task.delete_files))
+    rows = None if deletes else task.file.record_count  # a delete file may cover several data files
+    return LakeFile(task.file.file_path, task.file.file_size_in_bytes, 0, deletes, rows)
+
+
+def _scan_files(
+    metadata: Any,
+    properties: dict[str, str],
+    schema: Any,
+    tasks: Sequence[tuple[Any, Mapping[str, Any]]],
+    columns: Sequence[str],
+) -> Iterator[pa.RecordBatch]:
+    """Read data files one at a time. Each task pairs a file with the constant columns to set in its rows."""
+    from pyiceberg.expressions import AlwaysTrue
+    from pyiceberg.io import load_file_io
+    from pyiceberg.io.pyarrow import ArrowScan
+
+    redact(properties, "options")  # registers the secrets, so that error messages mask them
+    projection = schema.select(*(field.name for field in schema.fields if field.name in columns))
+    scan = ArrowScan(metadata, load_file_io(properties, metadata.location), projection, AlwaysTrue())
+    for task, constants in tasks:
+        for batch in scan.to_record_batches([task]):
+            arrays = dict(zip(batch.schema.names, batch.columns, strict=True))
+            yield pa.record_batch(arrays | {name: pa.repeat(value, len(batch)) for name, value in constants.items()})

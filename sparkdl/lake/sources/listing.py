@@ -1,86 +1,102 @@
-"""All files below a folder, listed once: on the driver's disk by Python, elsewhere by Hadoop's file systems."""
+"""Recursive listing of the data files in a lake's folder."""
 
 from __future__ import annotations
 
+import logging
 import os
+import posixpath
 import re
 from collections.abc import Iterator
-from urllib.parse import unquote
 
-from py4j.protocol import Py4JJavaError
 from pyspark.sql import SparkSession
+from pyspark.sql import functions as F
 
 from sparkdl.backends.spark.hadoop_fs import HadoopFiles
+from sparkdl.data.spark.errors import SPARK_ERRORS, readable
+from sparkdl.data.spark.session import is_connect
 from sparkdl.errors import DataError
 from sparkdl.lake.sources.base import LakeFile
+from sparkdl.storage.files import to_local_path
 
-__all__ = ["list_files"]
+__all__ = ["BINARY_FORMATS", "escape_glob", "list_files"]
 
-# Hadoop's own text of a file's status. One call brings the text of all files; one for each would take seconds.
-STATUS = re.compile(r"Status\{path=(.*?); isDirectory=false; length=(\d+);.*?; modification_time=(\d+);", re.DOTALL)
+log = logging.getLogger(__name__)
+
+BINARY_FORMATS = ("parquet", "orc", "avro")
+STREAM_LOG, DELTA_LOG = "_spark_metadata", "_delta_log"
+NEVER_DATA = re.compile(r"(readme|licen[cs]e|notice)(\.(txt|rst|html))?|thumbs\.db|desktop\.ini|.*\.(md|crc)", re.I)
+DOCUMENT_SUFFIXES = (".txt", ".json", ".yaml", ".yml", ".html", ".pdf", ".log", ".sql", ".avsc")
 
 
-def list_files(spark: SparkSession, path: str) -> list[LakeFile]:
-    """The files below a folder by name, without hidden ones and those of writes that have not been committed.
+def list_files(spark: SparkSession, path: str, *, format: str = "parquet") -> list[LakeFile]:
+    """List the committed data files under a folder, sorted by relative path.
 
-    As in Spark these are files and folders whose names begin with "." or "_", or end in "._COPYING_". What a streaming
-    query writes is committed by the log that it keeps beside the data. Errors: DataError where there is no such folder.
+    As in Spark, this skips names that start with "." or "_", and files that a streaming query has not committed. It
+    also skips folder markers and documentation.
+
+    Raises:
+        DataError: If the folder does not exist, cannot be listed, or is a Delta table.
     """
-    hadoop = HadoopFiles(spark)
-    local = re.sub(r"^file:(//[^/]*)?", "", path) if hadoop.scheme(path) == "file" else None
-    found = list(_walk(local, "") if local is not None else _hadoop_files(spark, hadoop, path))
-    if not found and not (os.path.isdir(local) if local is not None else hadoop.exists(path)):
-        raise DataError(f"{path} does not exist. Check lake.path.")
-    if any(file.name.startswith("_spark_metadata/") for file in found):
-        committed = _committed(spark, path)
-        found = [file for file in found if file.name.rpartition("/")[2] in committed]
-    return sorted(file for file in found if not any(map(_hidden, file.name.split("/"))))
-
-
-def _walk(folder: str, prefix: str) -> Iterator[LakeFile]:
     try:
-        entries = list(os.scandir(folder))
-    except (FileNotFoundError, NotADirectoryError):
-        return
-    for entry in entries:
-        name = prefix + entry.name
-        if entry.is_dir():
-            if not _hidden(entry.name) or entry.name == "_spark_metadata":
-                yield from _walk(entry.path, f"{name}/")
+        if is_connect(spark):
+            files = _list_with_spark(spark, path)
+        elif (hadoop := HadoopFiles(spark)).scheme(path) == "file":
+            files = list(_walk_local(to_local_path(path), ""))
         else:
-            try:
-                status = entry.stat()
-            except FileNotFoundError as e:
-                raise DataError(
-                    f"{entry.path} leads nowhere: it is a link to a file that is gone, or was deleted while the lake "
-                    "was listed. Delete the link, or start again."
-                ) from e
-            yield LakeFile(name, status.st_size, status.st_mtime_ns // 1_000_000)
+            files = [LakeFile(*file) for file in hadoop.walk(path)]
+        folders = {file.name.partition("/")[0] for file in files}
+        if STREAM_LOG in folders:
+            committed = {file.name for file in _list_with_spark(spark, path)}
+            files = [file for file in files if file.name in committed]
+    except FileNotFoundError as e:
+        raise DataError(f"{e.filename or path} does not exist. Check lake.path.") from e
+    except (OSError, *SPARK_ERRORS) as e:
+        raise DataError(f"Cannot list {path}: {readable(e)}") from e
+    if DELTA_LOG in folders:
+        raise DataError(f'{path} is a Delta table, whose files include deleted rows. Set lake.format = "delta".')
+    return sorted(file for file in files if _is_data(file.name, format))
 
 
-def _hadoop_files(spark: SparkSession, hadoop: HadoopFiles, path: str) -> Iterator[LakeFile]:
-    """One recursive listing, which object stores answer a thousand files at a time."""
-    if not hadoop.exists(path):
-        return
-    java = spark._jvm.org.apache.hadoop  # type: ignore[union-attr]
-    root = java.fs.Path(path)
-    system = root.getFileSystem(spark._jsparkSession.sessionState().newHadoopConf())
-    try:
-        listed = java.util.functional.RemoteIterators.toList(system.listFiles(root, True))
-        count, text = listed.size(), listed.toString()
-    except Py4JJavaError as e:
-        raise DataError(f"{path} cannot be listed: {e.java_exception.toString()}") from e
-    matches = STATUS.findall(text)
-    assert len(matches) == count, "Hadoop describes files in another way"
-    base = f"{system.makeQualified(root).toString().rstrip('/')}/"
-    for name, size, modified in matches:
-        yield LakeFile(name.removeprefix(base), int(size), int(modified))
+def escape_glob(path: str) -> str:
+    """Escape the characters that Spark's readers interpret as a glob pattern."""
+    return re.sub(r"([\\{}\[\]*?])", r"\\\1", path)
 
 
-def _committed(spark: SparkSession, path: str) -> set[str]:
-    """Names of the files that streaming queries have committed; each is unique."""
-    return {unquote(uri.rpartition("/")[2]) for uri in spark.read.format("binaryFile").load(path).inputFiles()}
+def _walk_local(folder: str, prefix: str) -> Iterator[LakeFile]:
+    for entry in list(os.scandir(folder)):
+        name = prefix + entry.name
+        if _is_hidden(entry.name) and name not in (STREAM_LOG, DELTA_LOG):
+            continue
+        if entry.is_dir():
+            yield from _walk_local(entry.path, f"{name}/")
+            continue
+        try:
+            status = entry.stat()
+        except FileNotFoundError as e:
+            raise DataError(
+                f"{entry.path} is a broken link, or was deleted during the listing. Remove the link or retry."
+            ) from e
+        yield LakeFile(name, status.st_size, status.st_mtime_ns // 1_000_000)
 
 
-def _hidden(name: str) -> bool:
-    return name.startswith(".") or (name.startswith("_") and "=" not in name) or name.endswith("._COPYING_")
+def _list_with_spark(spark: SparkSession, path: str) -> list[LakeFile]:
+    """List non-empty files without reading them. This honors a streaming query's log and works over Spark Connect."""
+    df = spark.read.format("binaryFile").option("recursiveFileLookup", True).load(escape_glob(path))
+    rows = df.select("path", "length", F.unix_millis("modificationTime")).collect()
+    root = posixpath.normpath("/" + re.sub(r"^[\w+.-]+:/*", "", path).lstrip("/"))
+    return [LakeFile(url.partition(f"{root}/")[2], size, modified) for url, size, modified in rows]
+
+
+def _is_data(path: str, format: str) -> bool:
+    if any(map(_is_hidden, path.split("/"))) or NEVER_DATA.fullmatch(posixpath.basename(path)):
+        return False
+    if format in BINARY_FORMATS and path.lower().endswith(DOCUMENT_SUFFIXES):
+        log.warning("Skipping %s, which is not a %s file", path, format)
+        return False
+    return True
+
+
+def _is_hidden(name: str) -> bool:
+    return (
+        name.startswith(".") or (name.startswith("_") and "=" not in name) or name.endswith(("._COPYING_", "_$folder$"))
+    )

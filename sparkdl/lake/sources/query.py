@@ -1,8 +1,9 @@
-"""Tables that the Spark session knows, and what SQL selects: partitions are told apart by counts and hashes of rows."""
+"""The source for Spark tables and SQL queries, which detects changes from row counts and row hashes."""
 
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Collection
 from dataclasses import replace
 
@@ -14,14 +15,14 @@ from sparkdl.backends.spark.errors import readable_errors
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.data.schema import check_columns
 from sparkdl.data.spark.columns import named_column
-from sparkdl.data.spark.materialize import readable
+from sparkdl.data.spark.errors import readable
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest, Partition
-from sparkdl.lake.partitions.values import canonical
+from sparkdl.lake.partitions.values import normalize_value
 from sparkdl.lake.sources.base import LakeSource
-from sparkdl.lake.sources.columns import among, literal, row_hash, typed_column
-from sparkdl.lake.sources.settings import few_partitions
+from sparkdl.lake.sources.expressions import cast_partition_column, in_partitions, literal, row_hash
 from sparkdl.lake.sources.snapshots import SnapshotSource
+from sparkdl.lake.sources.spark_conf import coalesce_cached_partitions
 
 __all__ = ["QuerySource"]
 
@@ -30,71 +31,92 @@ log = logging.getLogger(__name__)
 FIRST = {"date": "0001-01-01", "timestamp": "0001-01-01 00:00:00", "int": str(1 - 2**63), "string": ""}
 
 
-class QuerySource:
-    """Rows of `lake.table`, or what `lake.sql` selects. base: where `{lake}` comes from, if it is no table.
+# A comment, quoted identifier, raw or ordinary string literal, the {lake} placeholder, or a lone brace.
+SQL_TOKEN = re.compile(
+    r"""--[^\n]*|/\*.*?\*/|`[^`]*`|\b[rR]'[^']*'|\b[rR]"[^"]*"|'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|\{lake\}|[{}]""",
+    re.S,
+)
 
-    What SQL selects is kept in the executors' memory or on their disks until `close`: a night reads it several times.
+
+def escape_sql(spark: SparkSession, sql: str, has_lake: bool) -> str:
+    """Protect the braces in a query from PySpark's formatter and from Spark's variable substitution."""
+
+    def escape(match: re.Match[str]) -> str:
+        token = match[0]
+        if token == "{lake}":
+            return token
+        if opening := re.match("""[rR]?['"]""", token):
+            # Spark deletes an undefined ${name}. Splitting the literal hides it, since adjacent literals are joined.
+            for name in re.findall(r"\$\{([^\s}]+)\}", token):
+                if ":" not in name and spark.conf.get(name, None) is None:
+                    token = token.replace(f"${{{name}}}", f"${token[-1]} {opening[0]}{{{name}}}")
+        return token.replace("{", "{{").replace("}", "}}") if has_lake else token
+
+    return SQL_TOKEN.sub(escape, sql)
+
+
+class QuerySource:
+    """`LakeSource` for `lake.table` or `lake.sql`. `base` provides `{lake}` unless that is a Spark table.
+
+    A run reads a query's result several times, so the result is persisted until `close`.
     """
 
     def __init__(self, spark: SparkSession, lake: LakeConfig, base: LakeSource | None = None) -> None:
         self._spark, self._lake, self._base = spark, lake, base
-        self._held: tuple[Manifest, DataFrame] | None = None
+        self._cache: tuple[Manifest, DataFrame] | None = None
 
     def manifest(self, until: str) -> Manifest:
-        """See LakeSource. One aggregation reads all rows up to there."""
-        lake, last = self._lake, canonical(until, self._lake.type, "the night")
-        version = self._base.newest() if isinstance(self._base, SnapshotSource) else None
+        """List the partitions through `until`, with one aggregation over all their rows."""
+        lake, last = self._lake, normalize_value(until, self._lake.type, "as_of")
+        version = self._base.get_latest_version() if isinstance(self._base, SnapshotSource) else None
         seen = Manifest("table" if lake.sql is None else "sql", lake.type, (), lake.since, last, version)
         self.close()
-        df = self._kept(seen)
-        counted = df.groupBy(self._value(df).cast("string").alias("value")).agg(
+        df = self._select_cached(seen)
+        aggregation = df.groupBy(self._partition_value(df).cast("string").alias("value")).agg(
             F.count("*").alias("rows"),
             F.sum(row_hash(df, rounded=True).cast("decimal(38,0)")).alias("hashes"),
-            F.max(named_column(lake.partition).cast("string")).alias("written"),
+            F.max(named_column(lake.partition).cast("string")).alias("raw_value"),
         )
         partitions = []
         with readable_errors():
-            found = counted.collect()
-        for row in found:
+            summaries = aggregation.collect()
+        for row in summaries:
             if row["value"] is not None:
                 partitions.append(Partition(row["value"], f"{row['rows']} {row['hashes']}", rows=row["rows"]))
-            elif row["written"] is None:
-                log.warning("%s rows are left out: their %s is null", f"{row['rows']:,}", lake.partition)
+            elif row["raw_value"] is None:
+                log.warning("Skipping %s rows, because their %s is null", f"{row['rows']:,}", lake.partition)
             else:
-                canonical(row["written"], lake.type, f"a value of the column {lake.partition}")
+                normalize_value(row["raw_value"], lake.type, f"a value of the column {lake.partition}")
         return replace(seen, partitions=tuple(partitions))
 
-    def read(self, seen: Manifest, values: Collection[str]) -> DataFrame:
-        """See LakeSource."""
-        df = self._kept(seen)
-        return df.withColumn(self._lake.partition, self._value(df)).where(
-            among(self._lake.partition, values, seen.type)
+    def read(self, seen: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
+        df = self._select_cached(seen)
+        return df.withColumn(self._lake.partition, self._partition_value(df)).where(
+            in_partitions(self._lake.partition, values, seen.type)
         )
 
-    def everything(self, seen: Manifest) -> DataFrame:
-        """See LakeSource."""
-        return self._selected(seen)
+    def read_all(self, seen: Manifest) -> DataFrame:
+        return self._select(seen)
 
     def close(self) -> None:
-        """See LakeSource."""
-        if self._held is not None and self._lake.sql is not None:
-            self._held[1].unpersist()
-        self._held = None
+        if self._cache is not None and self._lake.sql is not None:
+            self._cache[1].unpersist()
+        self._cache = None
 
-    def _kept(self, seen: Manifest) -> DataFrame:
-        """The rows within the manifest's limits, selected once a night."""
+    def _select_cached(self, seen: Manifest) -> DataFrame:
+        """Return the rows in the manifest's range, reusing the previous result if the range is the same."""
         limits = replace(seen, partitions=())
-        if self._held is None or self._held[0] != limits:
+        if self._cache is None or self._cache[0] != limits:
             self.close()
-            df = self._selected(limits)
+            df = self._select(limits)
             if self._lake.sql is not None:
-                with few_partitions(self._spark):
+                with coalesce_cached_partitions(self._spark):
                     df.persist()
-            self._held = limits, df
-        return self._held[1]
+            self._cache = limits, df
+        return self._cache[1]
 
-    def _selected(self, seen: Manifest) -> DataFrame:
-        """The rows within the manifest's limits; those without a value are among them."""
+    def _select(self, seen: Manifest) -> DataFrame:
+        """Select the rows in the manifest's range, plus those with a null or invalid partition value."""
         lake, sql = self._lake, self._lake.sql
         assert seen.until is not None
         bounds = {"start": seen.since or FIRST[lake.type], "end": seen.until}
@@ -102,26 +124,26 @@ class QuerySource:
             if sql is None:
                 df = self._spark.table(lake.table or "")
             else:
-                rows = {} if "{lake}" not in sql else {"lake": self._lake_rows(seen)}
-                given = {name: F.expr(literal(v, lake.type)) for name, v in bounds.items() if f":{name}" in sql}
-                df = self._spark.sql(sql, given or None, **rows)
-        except (PySparkException, KeyError) as e:
+                rows = {} if "{lake}" not in sql else {"lake": self._read_input(seen)}
+                parameters = {name: literal(v, lake.type) for name, v in bounds.items() if f":{name}" in sql}
+                df = self._spark.sql(escape_sql(self._spark, sql, bool(rows)), parameters or None, **rows)
+        except PySparkException as e:
             raise DataError(f"lake.{'table' if sql is None else 'sql'}: {readable(e)}") from e
         check_columns((lake.partition,), df.columns)
-        return df.where(self._within(df, seen))
+        return df.where(self._is_in_range(df, seen))
 
-    def _lake_rows(self, seen: Manifest) -> DataFrame:
-        """What `{lake}` stands for: nothing of it is later than the night."""
-        df = self._base.everything(seen) if self._base is not None else self._spark.table(self._lake.table or "")
-        return df.where(self._within(df, seen)) if self._lake.partition in df.columns else df
+    def _read_input(self, seen: Manifest) -> DataFrame:
+        """Return the DataFrame for the `{lake}` placeholder, limited to the manifest's range."""
+        df = self._base.read_all(seen) if self._base is not None else self._spark.table(self._lake.table or "")
+        return df.where(self._is_in_range(df, seen)) if self._lake.partition in df.columns else df
 
-    def _within(self, df: DataFrame, seen: Manifest) -> Column:
-        value = self._value(df)
-        inside = value <= F.expr(literal(seen.until or "", seen.type))
+    def _is_in_range(self, df: DataFrame, seen: Manifest) -> Column:
+        value = self._partition_value(df)
+        inside = value <= literal(seen.until or "", seen.type)
         if seen.since is not None:
-            inside &= value >= F.expr(literal(seen.since, seen.type))
+            inside &= value >= literal(seen.since, seen.type)
         return value.isNull() | inside
 
-    def _value(self, df: DataFrame) -> Column:
+    def _partition_value(self, df: DataFrame) -> Column:
         name = self._lake.partition
-        return typed_column(named_column(name), df.schema[name].dataType, self._lake.type)
+        return cast_partition_column(named_column(name), df.schema[name].dataType, self._lake.type)

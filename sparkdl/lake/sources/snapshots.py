@@ -1,85 +1,208 @@
-"""Tables whose log says which files belong to which version: the part that Delta and Iceberg have in common."""
+"""The source for Delta and Iceberg tables, whose own libraries read the rows on the executors."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
-from typing import NamedTuple
+import json
+import logging
+import re
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import datetime, timezone
+from functools import partial
+from typing import Protocol, TypeVar
 
-from pyspark.sql import DataFrame
+import pyarrow as pa
+from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql.types import StructField, StructType, TimestampNTZType, TimestampType
 
-from sparkdl.config.retraining import LakeConfig
+from sparkdl.config.retraining import LakeConfig, PartitionType
+from sparkdl.credentials import redact, redact_text
 from sparkdl.data.spark.columns import named_column
-from sparkdl.errors import DataError
+from sparkdl.data.spark.session import parallelism, use_own_python
+from sparkdl.errors import DataError, SparkdlError
 from sparkdl.lake.partitions.manifest import Manifest
-from sparkdl.lake.sources.base import LakeFile, by_partition, partition_of
-from sparkdl.lake.sources.columns import typed_column
+from sparkdl.lake.sources.base import LakeFile, group_by_partition, sum_rows, summarize_partition
+from sparkdl.lake.sources.expressions import cast_partition_column
+from sparkdl.versions import from_arrow_type, to_arrow_schema
 
-__all__ = ["Snapshot", "SnapshotSource", "text_options"]
+__all__ = [
+    "Scan",
+    "Snapshot",
+    "SnapshotSource",
+    "format_partition_value",
+    "split_by_size",
+    "stringify_options",
+    "translate_errors",
+]
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+Scan = Callable[[Sequence[str]], Iterator[pa.RecordBatch]]  # runs on an executor: column names -> rows
+
+TASK_BYTES = 128 << 20  # Spark's default for file scans
+MIN_TASK_BYTES = 4 << 20  # every task opens the table, which is not worth it for less data
+BATCH_ROWS = 10_000
 
 
-class Snapshot(NamedTuple):
-    """One version of a table. partitioned: whether each file holds one value of the partition column.
+class Snapshot(Protocol):
+    """One version of a Delta or Iceberg table.
 
-    files: pairs of that value and a file. rows: what some of the files hold in this version.
+    Attributes:
+        version: Delta version or Iceberg snapshot id.
+        partitioned: Whether every file belongs to a single value of `lake.partition`.
+        files: Pairs of partition value and data file.
+        schema: Columns of the table.
     """
 
     version: str
     partitioned: bool
-    files: Sequence[tuple[str | None, LakeFile]]
-    rows: Callable[[Collection[LakeFile]], DataFrame]
+    files: list[tuple[str | None, LakeFile]]
+    schema: pa.Schema
+
+    def plan_scans(self, files: Sequence[LakeFile], slots: int) -> list[tuple[Scan, list[LakeFile]]]:
+        """Divide the files of whole partitions among Spark tasks, and return each task's scan and files."""
 
 
 class SnapshotSource:
-    """A table that `open_at` opens at a version, or at its newest with None."""
+    """`LakeSource` for a versioned table. `open_at` opens a version, or the latest one when given None."""
 
-    def __init__(self, kind: str, lake: LakeConfig, open_at: Callable[[str | None], Snapshot]) -> None:
-        self._kind, self._lake, self._open, self._held = kind, lake, open_at, dict[str, Snapshot]()
+    def __init__(self, spark: SparkSession, lake: LakeConfig, open_at: Callable[[str | None], Snapshot]) -> None:
+        self._spark, self._lake, self._open = spark, lake, open_at
+        self._name = str(redact(lake.path or lake.table))
+        self._snapshots: dict[str, Snapshot] = {}
+        use_own_python(spark)
 
     def manifest(self, until: str) -> Manifest:
-        """See LakeSource."""
-        snapshot = self._at(None)
+        lake, snapshot = self._lake, self._get_snapshot(None)
         if not snapshot.partitioned:
             raise DataError(
-                f"{self._lake.path or self._lake.table} is not partitioned by {self._lake.partition}. Correct "
-                f'lake.partition; or, if it is a plain column, say lake.sql = "SELECT * FROM {{lake}}".'
+                f"{self._name} is not partitioned by {lake.partition}, or not all of its files are. Correct "
+                'lake.partition, or set lake.sql = "SELECT * FROM {lake}" to group the rows by an ordinary column.'
             )
-        found = by_partition(self._lake, until, snapshot.files)
-        partitions = tuple(partition_of(value, files) for value, files in found.items())
-        return Manifest(self._kind, self._lake.type, partitions, self._lake.since, until, snapshot.version)
+        groups = group_by_partition(lake, until, snapshot.files)
+        partitions = tuple(summarize_partition(value, files) for value, files in groups.items() if sum_rows(files) != 0)
+        return Manifest(lake.format, lake.type, partitions, lake.since, until, snapshot.version)
 
-    def read(self, seen: Manifest, values: Collection[str]) -> DataFrame:
-        """See LakeSource."""
-        snapshot = self._at(seen.version)
+    def read(self, seen: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
         assert seen.until is not None
-        found = by_partition(self._lake, seen.until, snapshot.files)
-        return self._typed(snapshot.rows([file for value in values for file in found[value]]))
+        snapshot, digests = self._get_snapshot(seen.version), {p.value: p.digest for p in seen.partitions}
+        groups = group_by_partition(self._lake, seen.until, snapshot.files)
+        for value in values:
+            if value not in groups or summarize_partition(value, groups[value]).digest != digests[value]:
+                raise DataError(
+                    f"partition {value} of {self._name} has changed since it was listed. Run the job again."
+                )
+        schema = _to_spark_schema(snapshot.schema, columns)
+        if isinstance(schema[self._lake.partition].dataType, TimestampType):
+            schema[self._lake.partition].dataType = TimestampNTZType()  # partition values are UTC in every session
+        return self._scan(snapshot, [file for value in values for file in groups[value]], schema)
 
-    def everything(self, seen: Manifest) -> DataFrame:
-        """See LakeSource."""
-        snapshot = self._at(seen.version)
-        return self._typed(snapshot.rows([file for _, file in snapshot.files]))
+    def read_all(self, seen: Manifest) -> DataFrame:
+        assert seen.until is not None
+        lake, snapshot = self._lake, self._get_snapshot(seen.version)
+        files = [file for _, file in snapshot.files]
+        # Spark cannot push filters into these scans, so prune here. SQL compares timestamps in its own time zone.
+        if snapshot.partitioned and not pa.types.is_timestamp(snapshot.schema.field(lake.partition).type):
+            groups = group_by_partition(lake, seen.until, [pair for pair in snapshot.files if pair[0] is not None])
+            files = [file for value, file in snapshot.files if value is None]
+            files += [file for group in groups.values() for file in group]
+        return self._scan(snapshot, files, _to_spark_schema(snapshot.schema, None))
 
     def close(self) -> None:
-        """See LakeSource."""
+        self._snapshots.clear()
 
-    def newest(self) -> str:
-        """The version that the table has now."""
-        return self._at(None).version
+    def get_latest_version(self) -> str:
+        """Return the table's latest version."""
+        return self._get_snapshot(None).version
 
-    def _at(self, version: str | None) -> Snapshot:
-        if version is None or version not in self._held:
-            snapshot = self._open(version)
-            self._held = {snapshot.version: snapshot}
-            return snapshot
-        return self._held[version]
+    def _get_snapshot(self, version: str | None) -> Snapshot:
+        if version is None or version not in self._snapshots:
+            with translate_errors(f"Cannot open the {self._lake.format} table {self._name}"):
+                snapshot = self._open(version)
+            version = snapshot.version
+            self._snapshots[version] = snapshot
+        return self._snapshots[version]
 
-    def _typed(self, df: DataFrame) -> DataFrame:
+    def _scan(self, snapshot: Snapshot, files: Sequence[LakeFile], schema: StructType) -> DataFrame:
+        scans = [(scan, sum_rows(part)) for scan, part in snapshot.plan_scans(files, parallelism(self._spark))]
+        run = partial(_run_scans, self._name, scans, to_arrow_schema(schema))
+        df = self._spark.range(0, len(scans), 1, max(1, len(scans))).mapInArrow(run, schema)
         name = self._lake.partition
-        if name not in df.columns:
+        if name not in schema.names:
             return df
-        return df.withColumn(name, typed_column(named_column(name), df.schema[name].dataType, self._lake.type))
+        return df.withColumn(name, cast_partition_column(named_column(name), schema[name].dataType, self._lake.type))
 
 
-def text_options(lake: LakeConfig) -> dict[str, str]:
-    """The options as text, in which these libraries take them."""
+def _run_scans(
+    table: str, scans: Sequence[tuple[Scan, int | None]], schema: pa.Schema, indices: Iterator[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
+    """Run the scans with the given indices, and verify each one's row count against the table's metadata."""
+    for index in (index for batch in indices for index in batch.column(0).to_pylist()):
+        (scan, expected), count = scans[index], 0
+        with translate_errors(f"Cannot read {table}"):
+            for batch in scan(schema.names):
+                count += batch.num_rows
+                yield from pa.Table.from_batches([batch]).select(schema.names).cast(schema).to_batches(BATCH_ROWS)
+        if expected is not None and count != expected:
+            raise DataError(
+                f"Read {count:,} rows from files of {table} for which its metadata lists {expected:,}. The table is "
+                "corrupt, or its data files were changed outside a transaction."
+            )
+
+
+def _to_spark_schema(schema: pa.Schema, columns: Collection[str] | None) -> StructType:
+    """Convert the selected columns to nullable Spark fields, skipping types that Spark cannot receive."""
+    fields = []
+    for field in schema:
+        if columns is None or field.name in columns:
+            try:
+                fields.append(StructField(field.name, from_arrow_type(_to_storage_type(field.type))))
+            except TypeError:
+                log.warning("Skipping column %r, because Spark does not support its type %s", field.name, field.type)
+    text = re.sub(r'("(?:nullable|containsNull|valueContainsNull)":)false', r"\1true", StructType(fields).json())
+    return StructType.fromJson(json.loads(text))
+
+
+def _to_storage_type(arrow_type: pa.DataType) -> pa.DataType:
+    """Map Iceberg's time to microseconds since midnight, and its UUID to 16 bytes."""
+    return pa.int64() if pa.types.is_time64(arrow_type) else getattr(arrow_type, "storage_type", arrow_type)
+
+
+def split_by_size(items: Sequence[T], sizes: Sequence[int], slots: int) -> list[list[T]]:
+    """Split items into consecutive groups, one per task, given their sizes in bytes and the number of task slots."""
+    target = min(TASK_BYTES, max(MIN_TASK_BYTES, sum(sizes) // slots))
+    groups: list[list[T]] = []
+    filled = target
+    for item, size in zip(items, sizes, strict=True):
+        if filled >= target:
+            groups.append([])
+            filled = 0
+        groups[-1].append(item)
+        filled += size
+    return groups
+
+
+def format_partition_value(value: object, kind: PartitionType) -> str | None:
+    """Convert a partition value from a table's metadata to text. Timestamps are given in UTC."""
+    if isinstance(value, datetime):
+        utc = value.astimezone(timezone.utc).replace(tzinfo=None) if value.tzinfo else value
+        return str(utc.date() if kind == "date" else utc)
+    return None if value is None else str(value)
+
+
+def stringify_options(lake: LakeConfig) -> dict[str, str]:
+    """Convert `lake.options` to the strings that deltalake and pyiceberg expect."""
+    redact(lake.options, "options")  # registers the secrets, so that error messages mask them
     return {name: str(value).lower() if isinstance(value, bool) else str(value) for name, value in lake.options.items()}
+
+
+@contextmanager
+def translate_errors(context: str) -> Iterator[None]:
+    """Convert any error of a table library to a DataError that starts with `context` and has no credentials."""
+    try:
+        yield
+    except (SparkdlError, ImportError, MemoryError):
+        raise
+    except Exception as e:  # deltalake, pyiceberg and their storage clients share no base class
+        raise DataError(redact_text(f"{context}: {type(e).__name__}: {e}")) from None

@@ -1,4 +1,4 @@
-"""How a column's values are spread over buckets, and how far two such distributions are from each other."""
+"""Column histograms, and the population stability index between two of them."""
 
 from __future__ import annotations
 
@@ -12,15 +12,22 @@ import numpy as np
 
 from sparkdl._typing import Array
 
-__all__ = ["CategoryCounts", "ColumnHistogram", "Compared", "NumberBuckets", "edges_of", "population_stability"]
+__all__ = [
+    "CategoryCounts",
+    "ColumnHistogram",
+    "HistogramComparison",
+    "NumberBuckets",
+    "choose_edges",
+    "population_stability",
+]
 
-BUCKETS = 10  # of numbers
-NAMED = 20  # most frequent categories that are buckets of their own
-KEPT = 10_000  # categories that are remembered
+BUCKETS = 10  # per numeric column
+TOP_CATEGORIES = 20  # the most frequent categories each get a bucket
+MAX_CATEGORIES = 10_000  # distinct categories stored per column
 
 
-class Compared(NamedTuple):
-    """The names of the buckets, the shares of the rows in each before and now, and the population stability index."""
+class HistogramComparison(NamedTuple):
+    """Two histograms side by side: bucket names, reference and current row fractions, and their stability index."""
 
     names: tuple[str, ...]
     before: tuple[float, ...]
@@ -30,9 +37,9 @@ class Compared(NamedTuple):
 
 @dataclass(frozen=True)
 class NumberBuckets:
-    """Numbers x by buckets: the i-th counts edges[i-1] < x <= edges[i], the first and the last have one edge.
+    """Histogram of a numeric column. Bucket i counts edges[i-1] < x <= edges[i]; the outer two are unbounded.
 
-    low, high: the smallest and the largest number; None where there are none.
+    `low` and `high` are the minimum and maximum, or None if all values are missing.
     """
 
     edges: tuple[float, ...]
@@ -43,27 +50,27 @@ class NumberBuckets:
 
     @property
     def rows(self) -> float:
-        """All rows."""
+        """Total number of rows, including those with a missing value."""
         return sum(self.counts) + self.missing
 
     def plus(self, later: NumberBuckets) -> NumberBuckets:
-        """Both together; both have the same edges."""
+        """Add a histogram that has the same bucket edges."""
         counts = tuple(a + b for a, b in zip(self.counts, later.counts, strict=True))
         ends = [end for end in (self.low, self.high, later.low, later.high) if end is not None]
         return NumberBuckets(
             self.edges, counts, self.missing + later.missing, min(ends, default=None), max(ends, default=None)
         )
 
-    def compared(self, later: NumberBuckets) -> Compared:
-        """This distribution, and a later one with the same edges."""
+    def compared(self, later: NumberBuckets) -> HistogramComparison:
+        """Compare this reference histogram with a later one that has the same bucket edges."""
         inner = [f"{a:.4g} to {b:.4g}" for a, b in pairwise(self.edges)]
-        names = [f"to {self.edges[0]:.4g}", *inner, f"above {self.edges[-1]:.4g}"] if self.edges else ["there"]
-        return _compared([*names, "missing"], [*self.counts, self.missing], [*later.counts, later.missing])
+        names = [f"to {self.edges[0]:.4g}", *inner, f"above {self.edges[-1]:.4g}"] if self.edges else ["present"]
+        return _compare_counts([*names, "missing"], [*self.counts, self.missing], [*later.counts, later.missing])
 
 
 @dataclass(frozen=True)
 class CategoryCounts:
-    """How often each value occurs, the most frequent first; others: rows with values beyond those remembered."""
+    """Histogram of a categorical column, most frequent first. `others` counts rows with untracked values."""
 
     counts: Mapping[str, int]
     missing: int
@@ -71,26 +78,26 @@ class CategoryCounts:
 
     @property
     def rows(self) -> float:
-        """All rows."""
+        """Total number of rows, including those with a missing value."""
         return sum(self.counts.values()) + self.missing + self.others
 
     def plus(self, later: CategoryCounts) -> CategoryCounts:
-        """Both together."""
+        """Add another histogram, keeping only the most frequent categories."""
         both = Counter(self.counts) + Counter(later.counts)
-        kept = dict(sorted(both.items(), key=lambda item: (-item[1], item[0]))[:KEPT])
+        kept = dict(sorted(both.items(), key=lambda item: (-item[1], item[0]))[:MAX_CATEGORIES])
         others = self.others + later.others + both.total() - sum(kept.values())
         return CategoryCounts(kept, self.missing + later.missing, others)
 
     def unseen(self, later: CategoryCounts) -> dict[str, int]:
-        """The later one's values that this one does not have; none where it may have forgotten some."""
+        """Count the categories of `later` that this histogram lacks. Return {} if this one was truncated."""
         return {} if self.others else {value: n for value, n in later.counts.items() if value not in self.counts}
 
-    def compared(self, later: CategoryCounts) -> Compared:
-        """This distribution and a later one: the most frequent values of this one, and all others together."""
-        names = [*self.counts][:NAMED]
+    def compared(self, later: CategoryCounts) -> HistogramComparison:
+        """Compare with a later histogram on this one's most frequent categories, pooling the rest."""
+        names = [*self.counts][:TOP_CATEGORIES]
         before, now = ([d.counts.get(name, 0) for name in names] for d in (self, later))
         rest = [d.rows - d.missing - sum(known) for d, known in ((self, before), (later, now))]
-        return _compared(
+        return _compare_counts(
             [*names, "others", "missing"], [*before, rest[0], self.missing], [*now, rest[1], later.missing]
         )
 
@@ -98,39 +105,39 @@ class CategoryCounts:
 ColumnHistogram = NumberBuckets | CategoryCounts
 
 
-def edges_of(x: Array) -> tuple[float, ...]:
-    """Edges of at most BUCKETS buckets for numbers x (N,): one for each value if they are few, else about equal ones.
+def choose_edges(x: Array) -> tuple[float, ...]:
+    """Choose the edges of at most BUCKETS buckets with roughly equal counts for x (N,).
 
-    A value that is more frequent than a bucket should be ends one, so that what lies above it has others.
+    Few distinct values get one bucket each, and so does a value that would fill a bucket by itself.
     """
     values, counts = np.unique(x[np.isfinite(x)], return_counts=True)
     if len(values) <= BUCKETS:
         return tuple(values[:-1].tolist())
-    edges, held, wanted = [], 0, counts.sum() / BUCKETS
+    edges, filled, target = [], 0, counts.sum() / BUCKETS
     for value, count, following in zip(values, counts, counts[1:], strict=False):
-        held += count
-        if held >= wanted or following >= wanted:
+        filled += count
+        if filled >= target or following >= target:
             edges.append(float(value))
-            held = 0
+            filled = 0
     return tuple(edges[: BUCKETS - 1])
 
 
 def population_stability(before: Sequence[float], now: Sequence[float]) -> float:
-    """The population stability index of counts in the same buckets: sum_i (q_i - p_i) ln(q_i / p_i).
+    """Compute the population stability index of two histograms: sum_i (q_i - p_i) ln(q_i / p_i).
 
-    p and q are the shares before and now, of counts each raised by 1/2, so that empty buckets have shares, too. From
-    0.1 on a change is called moderate, from 0.25 on large (Siddiqi, Credit Risk Scorecards, 2006).
+    p and q are the bucket fractions after adding 1/2 to every count, which keeps empty buckets finite. By convention
+    0.1 is a moderate shift and 0.25 a large one (Siddiqi, Credit Risk Scorecards, 2006).
     """
     p, q = (np.asarray(counts, np.float64) + 0.5 for counts in (before, now))
     p, q = p / p.sum(), q / q.sum()
     return float(np.sum((q - p) * np.log(q / p)))
 
 
-def _compared(names: Sequence[str], before: Sequence[float], now: Sequence[float]) -> Compared:
-    """Buckets that are empty before and now are left out: they say nothing."""
+def _compare_counts(names: Sequence[str], before: Sequence[float], now: Sequence[float]) -> HistogramComparison:
+    """Compare two lists of bucket counts, dropping buckets that are empty in both."""
     used = [(name, a, b) for name, a, b in zip(names, before, now, strict=True) if a or b]
     if not used:
-        return Compared((), (), (), 0.0)
+        return HistogramComparison((), (), (), 0.0)
     kept, old, new = zip(*used, strict=True)
     shares = [tuple(n / max(sum(counts), 1) for n in counts) for counts in (old, new)]
-    return Compared(kept, shares[0], shares[1], population_stability(old, new))
+    return HistogramComparison(kept, shares[0], shares[1], population_stability(old, new))

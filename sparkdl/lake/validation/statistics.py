@@ -1,4 +1,4 @@
-"""What one pass over new rows learns of them, and what a version keeps of that for the nights to come."""
+"""Single-pass profiling of new rows, and the reference statistics stored with each version."""
 
 from __future__ import annotations
 
@@ -13,45 +13,45 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-from py4j.protocol import Py4JError
-from pyspark.errors import PySparkException
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from sparkdl._compat import check_format_version
 from sparkdl.data import Category, DataSpec
 from sparkdl.data.spark.columns import named_column
-from sparkdl.data.spark.errors import spooling_error
+from sparkdl.data.spark.errors import SPARK_ERRORS, spooling_error
 from sparkdl.data.spark.materialize import freeze_modules
+from sparkdl.data.spark.session import parallelism
 from sparkdl.data.stats.quantiles import Sample
 from sparkdl.data.tabular.vocabulary import Counts
-from sparkdl.lake.sources.columns import row_hash
-from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, NumberBuckets, edges_of
+from sparkdl.lake.sources.expressions import row_hash
+from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, NumberBuckets, choose_edges
+from sparkdl.versions import try_cast
 
-__all__ = ["Kinds", "Observed", "Statistics", "kinds_of", "merged", "observe"]
+__all__ = ["ColumnGroups", "DataProfile", "Statistics", "group_columns", "merge_profiles", "profile_rows"]
 
-RECENT = 30  # partitions whose rows are remembered, and nights whose drift is
-MANY = 32  # tasks whose notes are merged by others before the driver gets them
-PLACE, HASH = 0, 1  # columns before the others, of a batch that is observed
+FORMAT_VERSION = 1
+RECENT = 30  # number of partition sizes and drift values to keep
+MAX_DIRECT_TASKS = 32  # with more tasks than this, their profiles are merged on the executors first
+PARTITION, HASH = 0, 1  # positions of the partition value and row hash in a profiled batch
 
 
-class Kinds(NamedTuple):
-    """Columns by what is learnt of them; of `others`, such as lists, only whether they are missing."""
+class ColumnGroups(NamedTuple):
+    """Column names by how they are profiled. For `others`, such as arrays, only missing values are counted."""
 
     numbers: tuple[str, ...]
     categories: tuple[str, ...]
     others: tuple[str, ...]
 
 
-class Observed:
-    """Rows by partition, missing values and extremes by column, counts of categories, and a sample of the numbers.
+class DataProfile:
+    """A mergeable data profile: row counts, missing values, extremes, category counts and a numeric sample.
 
-    NaN and infinities count as missing.
-
-    The sample is exact for some ten thousand rows, see `data.quantiles`. It is drawn by the rows' hashes, so equal rows
-    are in it together: that tells how many are copies.
+    NaN and infinities count as missing. The sample holds all rows of a small dataset. It is drawn by row hash, so
+    duplicates are sampled together and their rate can be estimated.
     """
 
-    def __init__(self, kinds: Kinds) -> None:
+    def __init__(self, kinds: ColumnGroups) -> None:
         self.kinds = kinds
         self.rows, self.missing = Counter[str](), Counter[str]()
         self.sample = Sample(len(kinds.numbers))
@@ -59,29 +59,31 @@ class Observed:
         self.counts = {name: Counts() for name in kinds.categories}
 
     def add(self, batch: pa.RecordBatch) -> None:
-        """Add rows: the partition's value, the row's hash, numbers, categories as text, and of the others if null."""
+        """Add a batch with the columns: partition value, row hash, numbers, categories, null flags of the others."""
         values = batch.columns
         numbers, categories = values[2:][: len(self.kinds.numbers)], values[2 + len(self.kinds.numbers) :]
-        for value, count in zip(*(part.to_pylist() for part in values[PLACE].value_counts().flatten()), strict=True):
+        for value, count in zip(
+            *(part.to_pylist() for part in values[PARTITION].value_counts().flatten()), strict=True
+        ):
             self.rows[str(value)] += count
         x = np.empty((batch.num_rows, len(numbers)))
-        for j, (name, given) in enumerate(zip(self.kinds.numbers, numbers, strict=True)):
-            x[:, j] = given.to_numpy(zero_copy_only=False)  # nulls become NaN
+        for j, (name, column) in enumerate(zip(self.kinds.numbers, numbers, strict=True)):
+            x[:, j] = column.to_numpy(zero_copy_only=False)  # nulls become NaN
             x[np.isinf(x[:, j]), j] = np.nan
             self.missing[name] += int(np.isnan(x[:, j]).sum())
         if len(x):
             self.low, self.high = np.fmin(self.low, np.fmin.reduce(x)), np.fmax(self.high, np.fmax.reduce(x))
         self.sample.add(values[HASH].to_numpy().view(np.uint64), x)
-        for name, given in zip((*self.kinds.categories, *self.kinds.others), categories, strict=True):
+        for name, column in zip((*self.kinds.categories, *self.kinds.others), categories, strict=True):
             if name in self.counts:
-                self.missing[name] += given.null_count
-                distinct = given.drop_null().value_counts().flatten()
+                self.missing[name] += column.null_count
+                distinct = column.drop_null().value_counts().flatten()
                 self.counts[name].add(distinct[0], distinct[1].to_numpy())
             else:
-                self.missing[name] += pc.sum(given).as_py() or 0
+                self.missing[name] += pc.sum(column).as_py() or 0
 
-    def merge(self, other: Observed) -> None:
-        """Add the other's rows, in place."""
+    def merge(self, other: DataProfile) -> None:
+        """Merge another profile into this one, in place."""
         self.rows += other.rows
         self.missing += other.missing
         self.sample.merge(other.sample)
@@ -90,7 +92,7 @@ class Observed:
             self.counts[name].merge(counts)
 
     def to_json(self) -> str:
-        """Plain values, on their way from a task to the driver."""
+        """Serialize the profile, to send it from a task to the driver."""
         return json.dumps(
             {
                 "rows": self.rows,
@@ -102,8 +104,8 @@ class Observed:
         )
 
     @classmethod
-    def from_json(cls, kinds: Kinds, text: str) -> Observed:
-        """What `to_json` gave."""
+    def from_json(cls, kinds: ColumnGroups, text: str) -> DataProfile:
+        """Restore a profile from `to_json` output."""
         data, new = json.loads(text), cls(kinds)
         new.rows, new.missing = Counter(data["rows"]), Counter(data["missing"])
         new.sample = Sample.from_json(data["sample"])
@@ -113,41 +115,43 @@ class Observed:
 
     @property
     def copies(self) -> float:
-        """The share of rows that are copies of others."""
+        """Estimated fraction of rows that duplicate another row."""
         return 1.0 - len(np.unique(self.sample.h)) / max(1, len(self.sample.h))
 
     def outside(self, name: str, low: float, high: float) -> float:
-        """The share of rows whose number lies outside these bounds: at least one row where an extreme does."""
+        """Estimate the fraction of rows outside [low, high], counting at least one row if an extreme is outside."""
         j, total = self.kinds.numbers.index(name), max(1, self.rows.total())
         x = self.sample.x[:, j]
         share = float(np.mean((x < low) | (x > high))) if len(x) else 0.0
         return max(share, 1 / total) if self.low[j] < low or self.high[j] > high else 0.0
 
     def distributions(self, before: Mapping[str, ColumnHistogram]) -> dict[str, ColumnHistogram]:
-        """How each column's values are spread, over the buckets of an earlier distribution if there is one."""
-        total, found = self.rows.total(), dict[str, ColumnHistogram]()
+        """Build a histogram for each column, reusing the bucket edges of `before` where it has them."""
+        total, histograms = self.rows.total(), dict[str, ColumnHistogram]()
         for j, name in enumerate(self.kinds.numbers):
             x = self.sample.x[:, j]
-            x, old, there = x[np.isfinite(x)], before.get(name), total - self.missing[name]
-            edges = old.edges if isinstance(old, NumberBuckets) else edges_of(x)
-            counts = np.bincount(np.searchsorted(edges, x), minlength=len(edges) + 1) * (there / max(1, len(x)))
+            x, old, present = x[np.isfinite(x)], before.get(name), total - self.missing[name]
+            edges = old.edges if isinstance(old, NumberBuckets) else choose_edges(x)
+            counts = np.bincount(np.searchsorted(edges, x), minlength=len(edges) + 1) * (present / max(1, len(x)))
             low, high = (None if np.isnan(v[j]) else float(v[j]) for v in (self.low, self.high))
-            found[name] = NumberBuckets(edges, tuple(counts.round(1).tolist()), self.missing[name], low, high)
-        for name, held in self.counts.items():
-            table = held.table()
+            histograms[name] = NumberBuckets(edges, tuple(counts.round(1).tolist()), self.missing[name], low, high)
+        for name, counter in self.counts.items():
+            table = counter.table()
             values = dict(zip(table["value"].to_pylist(), table["count"].to_pylist(), strict=True))
-            found[name] = CategoryCounts({}, self.missing[name], held.forgotten).plus(CategoryCounts(values, 0))
+            histograms[name] = CategoryCounts({}, self.missing[name], counter.forgotten).plus(CategoryCounts(values, 0))
         for name in self.kinds.others:
-            found[name] = NumberBuckets((), (float(total - self.missing[name]),), self.missing[name], None, None)
-        return found
+            histograms[name] = NumberBuckets((), (float(total - self.missing[name]),), self.missing[name], None, None)
+        return histograms
 
 
 @dataclass(frozen=True)
 class Statistics:
-    """What a version knows of the rows that it and its ancestors were trained on.
+    """Reference statistics of the data that a version and its ancestors were trained on.
 
-    columns: how they are spread over all these rows; a partition that came again changed counts twice. partitions: rows
-    of recent ones. drift: by column, the population stability indices of recent nights.
+    Attributes:
+        columns: Histogram of each column. A partition that changed and was trained on again counts twice.
+        partitions: Row counts of recent partitions.
+        drift: Each column's population stability index in recent runs.
     """
 
     columns: Mapping[str, ColumnHistogram] = field(default_factory=dict)
@@ -157,20 +161,26 @@ class Statistics:
     def plus(
         self, columns: Mapping[str, ColumnHistogram], partitions: Mapping[str, int], drift: Mapping[str, float]
     ) -> Statistics:
-        """These and later ones, whose numbers have the same buckets."""
-        together = {name: _plus(self.columns.get(name), now) for name, now in columns.items()}
+        """Return these statistics updated with a new run's histograms, row counts and drift."""
+        combined = {name: _add_histograms(self.columns.get(name), now) for name, now in columns.items()}
         recent = list((dict(self.partitions) | dict(partitions)).items())[-RECENT:]
-        nights = {name: [*self.drift.get(name, ()), round(index, 4)][-RECENT:] for name, index in drift.items()}
-        return Statistics({**self.columns, **together}, dict(recent), {**self.drift, **nights})
+        history = {name: [*self.drift.get(name, ()), round(index, 4)][-RECENT:] for name, index in drift.items()}
+        return Statistics({**self.columns, **combined}, dict(recent), {**self.drift, **history})
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values."""
+        """Convert the statistics to a JSON-compatible dict."""
         columns = {name: asdict(distribution) for name, distribution in self.columns.items()}
-        return {"columns": columns, "partitions": dict(self.partitions), "drift": dict(self.drift)}
+        return {
+            "format_version": FORMAT_VERSION,
+            "columns": columns,
+            "partitions": dict(self.partitions),
+            "drift": dict(self.drift),
+        }
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> Statistics:
-        """What `to_json` gave, or JSON made of it."""
+        """Restore statistics from `to_json` output, raising ModelFormatError if their format is too new."""
+        check_format_version(data, FORMAT_VERSION, "statistics.json")
         columns: dict[str, ColumnHistogram] = {}
         for name, d in data["columns"].items():
             if "edges" in d:
@@ -180,70 +190,72 @@ class Statistics:
         return cls(columns, data["partitions"], data["drift"])
 
 
-def kinds_of(df: DataFrame, spec: DataSpec, target: str) -> Kinds:
-    """What is learnt of the features and the label. target: "classes" or "values", as the loss has it."""
-    plain = dict(df.dtypes)
-    found: dict[str, list[str]] = {"numbers": [], "categories": [], "others": []}
+def group_columns(df: DataFrame, spec: DataSpec, target: str) -> ColumnGroups:
+    """Decide how to profile each feature and the label. `target` is the loss's: "classes" or "values"."""
+    types = dict(df.dtypes)
+    groups: dict[str, list[str]] = {"numbers": [], "categories": [], "others": []}
     for name in dict.fromkeys((*spec.features, *((spec.label,) if spec.label else ()))):
-        kind, said = plain[name].partition("(")[0], spec.columns.get(name)
+        kind, declared = types[name].partition("(")[0], spec.columns.get(name)
         scalar = kind in ("tinyint", "smallint", "int", "bigint", "float", "double", "decimal", "boolean", "string")
-        named = type(said) is Category or (said is None and kind in ("string", "boolean"))
+        categorical = type(declared) is Category or (declared is None and kind in ("string", "boolean"))
         if name == spec.label:
-            named = target == "classes" or kind in ("string", "boolean")
-        found["others" if not scalar else "categories" if named else "numbers"].append(name)
-    return Kinds(*(tuple(names) for names in found.values()))
+            categorical = target == "classes" or kind in ("string", "boolean")
+        groups["others" if not scalar else "categories" if categorical else "numbers"].append(name)
+    return ColumnGroups(*(tuple(names) for names in groups.values()))
 
 
-def observe(df: DataFrame, partition: str, kinds: Kinds, missing: Iterable[str]) -> Observed:
-    """Read the rows once. missing: text that stands for no value. Errors: DataError where they cannot be read."""
+def profile_rows(df: DataFrame, partition: str, kinds: ColumnGroups, missing: Iterable[str]) -> DataProfile:
+    """Profile a DataFrame in one Spark job. `missing` lists the strings that mean a missing value."""
     texts, empty = {name for name, kind in df.dtypes if kind == "string"}, list(missing)
 
-    def given(name: str) -> Column:
+    def clean(name: str) -> Column:
         text = F.trim(named_column(name))
         return F.when(~text.isin(empty), text) if name in texts else named_column(name)
 
     columns = [
         named_column(partition).cast("string"),
         row_hash(df),
-        *(given(name).try_cast("double") for name in kinds.numbers),
-        *(given(name).cast("string") for name in kinds.categories),
+        *(try_cast(clean(name), "double") for name in kinds.numbers),
+        *(clean(name).cast("string") for name in kinds.categories),
         *(named_column(name).isNull() for name in kinds.others),
     ]
-    sent = df.select(*(c.alias(f"c{i}") for i, c in enumerate(columns)))
-    slots = df.sparkSession.sparkContext.defaultParallelism
-    notes = sent.coalesce(slots).mapInArrow(partial(_observe, kinds), "note string")
-    if slots > MANY:
-        notes = notes.repartition(math.isqrt(slots)).mapInArrow(partial(_merge, kinds), "note string")
+    selected = df.select(*(c.alias(f"c{i}") for i, c in enumerate(columns)))
+    slots = parallelism(df.sparkSession)
+    profiles = selected.coalesce(slots).mapInArrow(partial(_profile_partition, kinds), "profile string")
+    if slots > MAX_DIRECT_TASKS:
+        profiles = profiles.repartition(math.isqrt(slots)).mapInArrow(
+            partial(_merge_partition, kinds), "profile string"
+        )
     try:
-        found = notes.collect()
-    except (Py4JError, PySparkException) as e:
+        results = profiles.collect()
+    except SPARK_ERRORS as e:
         raise spooling_error(e) from e
-    return merged(kinds, (row["note"] for row in found))
+    return merge_profiles(kinds, (row["profile"] for row in results))
 
 
-def merged(kinds: Kinds, notes: Iterable[str]) -> Observed:
-    """What tasks have observed, together."""
-    total = Observed(kinds)
-    for note in notes:
-        total.merge(Observed.from_json(kinds, note))
+def merge_profiles(kinds: ColumnGroups, profiles: Iterable[str]) -> DataProfile:
+    """Merge the serialized profiles of several tasks."""
+    total = DataProfile(kinds)
+    for serialized in profiles:
+        total.merge(DataProfile.from_json(kinds, serialized))
     return total
 
 
-def _observe(kinds: Kinds, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    found = Observed(kinds)
+def _profile_partition(kinds: ColumnGroups, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    profile = DataProfile(kinds)
     for batch in batches:
-        found.add(batch)
-    yield pa.RecordBatch.from_arrays([pa.array([found.to_json()])], ["note"])
+        profile.add(batch)
+    yield pa.RecordBatch.from_arrays([pa.array([profile.to_json()])], ["profile"])
     freeze_modules()
 
 
-def _merge(kinds: Kinds, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    total = merged(kinds, (note for batch in batches for note in batch.column(0).to_pylist()))
-    yield pa.RecordBatch.from_arrays([pa.array([total.to_json()])], ["note"])
+def _merge_partition(kinds: ColumnGroups, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    total = merge_profiles(kinds, (serialized for batch in batches for serialized in batch.column(0).to_pylist()))
+    yield pa.RecordBatch.from_arrays([pa.array([total.to_json()])], ["profile"])
 
 
-def _plus(before: ColumnHistogram | None, now: ColumnHistogram) -> ColumnHistogram:
-    """Both together; where the column has become another kind, what it is now."""
+def _add_histograms(before: ColumnHistogram | None, now: ColumnHistogram) -> ColumnHistogram:
+    """Add two histograms of a column, or return the new one if they are incompatible."""
     if isinstance(before, NumberBuckets) and isinstance(now, NumberBuckets) and before.edges == now.edges:
         return before.plus(now)
     return before.plus(now) if isinstance(before, CategoryCounts) and isinstance(now, CategoryCounts) else now

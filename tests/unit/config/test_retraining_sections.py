@@ -1,4 +1,4 @@
-"""The sections of nightly retraining: what they take, refuse, and leave to their defaults."""
+"""Parsing and validation of the retraining sections."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def config(**sections: Any) -> Any:
     return from_dict({"data": DATA, "lake": LAKE, **sections}, "c.toml", folder="/f")
 
 
-def test_a_lake_takes_the_place_of_data_train() -> None:
+def test_lake_section_replaces_data_train() -> None:
     read = config(checks={"drift": {"warn": 0.2, "stop": 1}}, registry={"path": "out", "name": "m"})
     assert read.lake == LakeConfig("day", path="/lake")
     assert read.data.train is None
@@ -32,27 +32,30 @@ def test_a_lake_takes_the_place_of_data_train() -> None:
 @pytest.mark.parametrize(
     ("sections", "sentence"),
     [
-        ({"lake": None}, "data.train is required: a path. Or give a number of synthetic rows, or a [lake]."),
-        ({"lake": {"partition": "day"}}, "lake.path is required: a path. Or give lake.table or lake.sql."),
-        ({"lake": LAKE | {"table": "t"}}, "lake.path and lake.table exclude each other."),
+        ({"lake": None}, "data.train is required: a path. Alternatively, set data.synthetic or add [lake]."),
+        ({"lake": {"partition": "day"}}, "lake.path is required unless lake.table or lake.sql is set."),
+        ({"lake": LAKE | {"table": "t"}}, "lake.path and lake.table cannot both be set."),
         ({"lake": {"path": "/lake"}}, "lake.partition is required: a string."),
         ({"lake": LAKE | {"type": "day"}}, 'lake.type must be one of "date", "timestamp", "int", "string"; got "day".'),
         ({"window": {"replay": 1}}, "window.replay must be a number >= 0 and < 1; got 1."),
         ({"checks": {"drift": 0.2}}, "checks.drift must be a table; got 0.2."),
         ({"checks": {"drift": {"warn": 1, "stop": 0.5}}}, "checks.drift.stop must not be below warn; got 0.5 and 1."),
-        ({"evaluation": {"holdout": 0, "share": 0}}, "evaluation.holdout and evaluation.share must not both be 0"),
+        (
+            {"evaluation": {"holdout": 0, "holdout_fraction": 0}},
+            "evaluation.holdout and evaluation.holdout_fraction must not both be 0",
+        ),
         ({"registry": {"path": "x"}}, "registry.name is required: a string."),
     ],
     ids=str,
 )
-def test_refused(sections: dict[str, Any], sentence: str) -> None:
+def test_invalid_section_is_rejected(sections: dict[str, Any], sentence: str) -> None:
     tables = {"data": DATA, "lake": LAKE} | sections
     with pytest.raises(ConfigError) as e:
         from_dict({name: table for name, table in tables.items() if table is not None}, "c.toml")
     assert str(e.value).startswith(f"c.toml: {sentence}")
 
 
-def test_paths_of_overrides_start_from_the_current_folder(tmp_path: Path) -> None:
+def test_override_paths_are_relative_to_the_working_directory(tmp_path: Path) -> None:
     conf = tmp_path / "c.toml"
     conf.write_text('data = { features = ["x"], label = "y" }\nlake = { path = "lake", partition = "day" }\n')
     lake = load(conf).lake

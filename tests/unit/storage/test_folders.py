@@ -1,4 +1,4 @@
-"""A folder is replaced whole: whenever its writer dies, the old one or the new one is found, and nothing piles up."""
+"""Folder replacement leaves the old or the new contents, wherever the writer crashes."""
 
 from __future__ import annotations
 
@@ -47,9 +47,7 @@ def contents(path: str) -> dict[str, bytes]:
 
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize(("operation", "at"), [("replace", 1), ("replace", 2), ("rename", 1), ("rename", 2)])
-def test_one_of_the_two_is_found_whenever_the_writer_is_killed(
-    tmp_path: Path, operation: str, at: int, when: str
-) -> None:
+def test_old_or_new_folder_survives_a_kill(tmp_path: Path, operation: str, at: int, when: str) -> None:
     path = str(tmp_path / "model")
     publish_folder(FILES, path, OLD)
     command = [sys.executable, "-c", KILLED, path, operation, str(at), when]
@@ -63,7 +61,7 @@ def test_one_of_the_two_is_found_whenever_the_writer_is_killed(
     assert os.listdir(tmp_path) == ["model"]
 
 
-def test_a_first_folder_that_was_not_finished_is_none(tmp_path: Path) -> None:
+def test_unfinished_first_write_is_ignored(tmp_path: Path) -> None:
     path = str(tmp_path / "model")
     FILES.write_bytes(str(tmp_path / ".model.new-0123abcd/a"), b"half")
     assert published(FILES, path, NEW) == path
@@ -71,7 +69,7 @@ def test_a_first_folder_that_was_not_finished_is_none(tmp_path: Path) -> None:
     assert os.listdir(tmp_path) == ["model"]
 
 
-def test_leftovers_of_the_first_version_go_too(tmp_path: Path) -> None:
+def test_leftovers_from_older_releases_are_cleaned_up(tmp_path: Path) -> None:
     path = str(tmp_path / "model")
     for name in (".model.0123abcd/a", ".model.0123abcd/b", ".model.txt", ".models.0123abcd/a"):
         FILES.write_bytes(str(tmp_path / name), b"old")
@@ -80,7 +78,7 @@ def test_leftovers_of_the_first_version_go_too(tmp_path: Path) -> None:
     assert sorted(os.listdir(tmp_path)) == [".model.txt", ".models.0123abcd", "model"]
 
 
-def test_a_folder_that_another_job_keeps_writing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_locked_folder_cannot_be_published(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(folders, "PATIENCE_S", 0.0)
     path = str(tmp_path / "model")
     with folders.Lock(FILES, str(tmp_path / ".model.lock"), path), pytest.raises(ConfigError, match="model is in use"):
@@ -88,7 +86,7 @@ def test_a_folder_that_another_job_keeps_writing(tmp_path: Path, monkeypatch: py
     publish_folder(FILES, path, NEW)
 
 
-def test_a_folder_written_by_others_takes_the_old_one_s_place_when_it_is_complete(tmp_path: Path) -> None:
+def test_replaced_folder_swaps_only_on_success(tmp_path: Path) -> None:
     path = tmp_path / "scored"
     for text in ("old", "new"):
         with replaced_folder(FILES, f"{path}/") as draft:

@@ -1,4 +1,4 @@
-"""One job at a time: who lives is named, who died is replaced, who was frozen learns of it."""
+"""Lock files: waiting, takeover of stale locks, and heartbeats."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ def path(tmp_path: Path) -> str:
     return str(tmp_path / "folder" / ".lock")
 
 
-def written(path: str, **changes: Any) -> None:
+def write_lock_file(path: str, **changes: Any) -> None:
     """A lock of this process, as another job might have left it."""
     with Lock(FILES, path, "the folder"):
         text = json.loads(FILES.read_bytes(path))
     FILES.write_bytes(path, json.dumps(text | changes).encode())
 
 
-def test_a_live_owner_is_named(path: str) -> None:
+def test_error_names_the_live_owner(path: str) -> None:
     with (
         Lock(FILES, path, "The folder x"),
         pytest.raises(ConfigError, match=rf"^The folder x is in use by process {os.getpid()} of \S+ on \S+, since 2"),
@@ -45,14 +45,14 @@ def test_a_live_owner_is_named(path: str) -> None:
     assert os.listdir(os.path.dirname(path)) == []
 
 
-def test_a_copied_folder_is_free(path: str, tmp_path: Path) -> None:
+def test_copied_lock_file_is_ignored(path: str, tmp_path: Path) -> None:
     with Lock(FILES, path, "the folder"):
         shutil.copytree(os.path.dirname(path), tmp_path / "copy")
         with Lock(FILES, str(tmp_path / "copy" / ".lock"), "the copy"):
             pass
 
 
-def test_whoever_has_patience_comes_next(path: str) -> None:
+def test_waiting_job_gets_the_lock_after_release(path: str) -> None:
     order = []
 
     def second() -> None:
@@ -68,7 +68,7 @@ def test_whoever_has_patience_comes_next(path: str) -> None:
     assert order == ["first", "second"]
 
 
-def test_a_dead_owner_is_replaced(path: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_lock_of_a_killed_process_is_taken_over(path: str, caplog: pytest.LogCaptureFixture) -> None:
     code = f"""
 import os, signal
 from sparkdl.storage.files import LocalFiles
@@ -84,15 +84,15 @@ os.kill(os.getpid(), signal.SIGKILL)
     assert "it was in use by process" in caplog.text
 
 
-def test_another_process_with_the_number_of_a_dead_one_is_not_its_owner(path: str) -> None:
-    written(path, born="1")
+def test_stale_lock_is_taken_over_after_pid_reuse(path: str) -> None:
+    write_lock_file(path, born="1")
     with Lock(FILES, path, "it"):
         pass
 
 
-def test_of_another_host_signs_of_life_tell(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_remote_lock_expires_when_heartbeat_stops(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lock, "POLL_S", 0.01)
-    written(path, host="elsewhere")
+    write_lock_file(path, host="elsewhere")
     stop = threading.Event()
 
     def live() -> None:
@@ -113,7 +113,7 @@ def test_of_another_host_signs_of_life_tell(path: str, monkeypatch: pytest.Monke
         assert not mine.lost
 
 
-def test_an_owner_gives_signs_of_life_and_learns_that_it_was_replaced(
+def test_owner_sends_heartbeats_and_detects_takeover(
     path: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(lock, "BEAT_S", 0.02)

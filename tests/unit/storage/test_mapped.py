@@ -29,7 +29,7 @@ def in_a_file(array: np.ndarray[Any, Any]) -> bool:
     return False
 
 
-def test_a_copy_in_a_file_has_the_same_entries() -> None:
+def test_file_backed_copy_has_the_same_values() -> None:
     array = np.array([[0, 0, 0, 1.5], [np.nan, 0, -2, 0]], np.float32)
     found = mapped.moved(array)
     assert in_a_file(found)
@@ -39,7 +39,7 @@ def test_a_copy_in_a_file_has_the_same_entries() -> None:
     assert found[0, 0] == 1
 
 
-def test_no_room_on_the_disk_leaves_arrays_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_falls_back_to_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_: Any) -> None:
         raise OSError(28, "No space left on device")
 
@@ -49,7 +49,7 @@ def test_no_room_on_the_disk_leaves_arrays_in_memory(monkeypatch: pytest.MonkeyP
     assert found.tolist() == list(range(10))
 
 
-def test_where_there_is_memory_arrays_stay_there(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_small_arrays_stay_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mapped, "available_memory", lambda: 8 * 80)
     array = np.arange(10.0)
     assert mapped.moved(array) is array
@@ -57,7 +57,7 @@ def test_where_there_is_memory_arrays_stay_there(monkeypatch: pytest.MonkeyPatch
     assert in_a_file(mapped.mapped_zeros((11,), np.float64))
 
 
-def test_nothing_is_left_in_the_folder(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backing_file_is_unlinked(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     found = mapped.mapped_zeros((5, 2), np.int64)
     assert in_a_file(found)

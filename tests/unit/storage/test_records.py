@@ -1,4 +1,4 @@
-"""Sealed records come back as they were, or not at all."""
+"""JSON files with embedded checksums."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from sparkdl.storage.records import read_sealed, sealed
 
 
 @pytest.mark.parametrize("record", [{}, {"a": {}}, {"a": [1, {"crc32": 7}], "b": "}"}], ids=str)
-def test_records_come_back_or_are_known_to_be_damaged(tmp_path: Path, record: dict[str, Any]) -> None:
+def test_checksum_round_trips_and_detects_changes(tmp_path: Path, record: dict[str, Any]) -> None:
     text, path = sealed(record), tmp_path / "record.json"
     path.write_bytes(text)
     assert read_sealed(LocalFiles(), str(path)) == record

@@ -12,7 +12,7 @@ import pytest
 from sparkdl.config import EvaluationConfig, WindowConfig
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Changes, Manifest, Partition
-from sparkdl.lake.partitions.values import canonical
+from sparkdl.lake.partitions.values import normalize_value
 from sparkdl.lake.partitions.window import Window, plan_window
 
 
@@ -36,9 +36,9 @@ def plan(seen: Manifest, champion: Manifest | None, holdout: int = 1, **window: 
         ("string", ["06"], "06"),
     ],
 )
-def test_a_value_has_one_text(kind: Any, texts: list[str], value: str) -> None:
-    assert [canonical(text, kind) for text in texts] == [value] * len(texts)
-    assert canonical(value, kind) == value
+def test_equivalent_spellings_have_one_canonical_value(kind: Any, texts: list[str], value: str) -> None:
+    assert [normalize_value(text, kind) for text in texts] == [value] * len(texts)
+    assert normalize_value(value, kind) == value
 
 
 @pytest.mark.parametrize(
@@ -54,45 +54,48 @@ def test_a_value_has_one_text(kind: Any, texts: list[str], value: str) -> None:
         ("string", ""),
     ],
 )
-def test_what_is_not_of_the_type_is_refused(kind: Any, text: str) -> None:
+def test_value_of_the_wrong_type_is_rejected(kind: Any, text: str) -> None:
     with pytest.raises(DataError, match=f'--as-of must be of lake.type "{kind}", such as .*; got'):
-        canonical(text, kind, "--as-of")
+        normalize_value(text, kind, "--as-of")
 
 
 def test_partitions_are_ordered_by_type_and_unique() -> None:
     assert lake({"10": "a", "9": "b", "08": "c"}).values == ("8", "9", "10")
     assert lake({"w10": "a", "w9": "b"}, "string").values == ("w10", "w9")
-    with pytest.raises(DataError, match="6 stands in it twice"):
+    with pytest.raises(DataError, match="6 appears twice"):
         lake({"6": "a", "06": "b"})
 
 
-def test_changes_between_manifests() -> None:
-    assert lake("abc").against(None) == Changes(("1", "2", "3"), (), ())
-    assert lake("aXcd", until="4").against(lake("ab c")) == Changes(("3",), ("2", "4"), ())
-    assert lake("a  d", until="4").against(lake("abc  f")) == Changes(("4",), (), ("2", "3"))
-    assert lake("   d", since="3").against(lake("abcd")) == Changes((), (), ("3",))
-    assert lake("aXcd").against(replace(lake("abc"), kind="query")) == Changes(("4",), (), ())
+def test_diff_finds_new_changed_and_removed_partitions() -> None:
+    assert lake("abc").diff(None) == Changes(("1", "2", "3"), (), ())
+    assert lake("aXcd", until="4").diff(lake("ab c")) == Changes(("3",), ("2", "4"), ())
+    assert lake("a  d", until="4").diff(lake("abc  f")) == Changes(("4",), (), ("2", "3"))
+    assert lake("   d", since="3").diff(lake("abcd")) == Changes((), (), ("3",))
+    assert lake("aXcd").diff(replace(lake("abc"), kind="query")) == Changes(("4",), (), ())
 
 
-def test_a_manifest_goes_through_json() -> None:
-    manifest = lake({"2013-02-01": "a"}, "date", until="2013-02-02", version="7").counted({"2013-02-01": 5})
+def test_manifest_round_trips_through_json() -> None:
+    manifest = lake({"2013-02-01": "a"}, "date", until="2013-02-02", version="7").with_row_counts({"2013-02-01": 5})
     assert Manifest.from_json(json.loads(json.dumps(manifest.to_json()))) == manifest
     assert manifest.partitions[0].rows == 5
 
 
-def test_an_heir_knows_what_its_parent_knew_and_what_is_new() -> None:
-    parent, seen = lake("abc").counted({"1": 10, "2": 20, "3": 30}), lake("aX de").counted({"2": 21, "4": 40})
+def test_child_manifest_extends_its_parent() -> None:
+    parent, seen = (
+        lake("abc").with_row_counts({"1": 10, "2": 20, "3": 30}),
+        lake("aX de").with_row_counts({"2": 21, "4": 40}),
+    )
     merged = parent.plus(seen, ["2", "4"])
     assert [(p.value, p.digest, p.rows) for p in merged.partitions] == [
         ("1", "a", 10), ("2", "X", 21), ("3", "c", 30), ("4", "d", 40),
     ]  # fmt: skip
     again = merged.plus(lake("aX de"), ["2"])
     assert again.partitions[1] == merged.partitions[1]  # the rows are known
-    with pytest.raises(DataError, match="do not stand in the manifest: 9"):
+    with pytest.raises(DataError, match="are not in the manifest: 9"):
         parent.plus(seen, ["9"])
 
 
-def test_the_first_version() -> None:
+def test_first_version_trains_on_all_but_the_holdout() -> None:
     assert plan(lake("abcde"), None) == Window(
         ("1", "2", "3", "4"), ("1", "2", "3", "4"), (), ("5",), (), Changes(("1", "2", "3", "4", "5"))
     )
@@ -100,8 +103,8 @@ def test_the_first_version() -> None:
     assert plan(lake("abcde"), None, holdout=0).holdout == ("1", "2", "3", "4", "5")  # a share of their rows
 
 
-def test_each_partition_is_trained_on_once_over_many_nights() -> None:
-    """Night after night with a gap, a late day, a changed one and nights without any run."""
+def test_each_partition_is_trained_on_once_across_runs() -> None:
+    """The sequence has a missing day, a late day, a changed day and a skipped run."""
     champion: Manifest | None = None
     history: list[tuple[str, ...]] = []
     for day, digests in enumerate(["a", "ab", "abc", None, "abc e", "abcde", "abXde", "abXdefg"], 1):
@@ -118,7 +121,7 @@ def test_each_partition_is_trained_on_once_over_many_nights() -> None:
     assert history == [("1",), ("2",), ("3",), ("4",), ("3",), ("5", "6")]
 
 
-def test_lookback_and_replay_take_what_was_trained_on_before() -> None:
+def test_lookback_and_replay_use_trained_partitions() -> None:
     seen, champion = lake("abcdefghX"), lake("abcdef")
     window = plan(seen, champion, lookback=2, replay=0.1)
     assert (window.fresh, window.train) == (("7", "8"), ("5", "6", "7", "8"))
@@ -130,7 +133,7 @@ def test_lookback_and_replay_take_what_was_trained_on_before() -> None:
     assert many.older == tuple(str(i) for i in range(6, 100, 10))
 
 
-def test_what_the_first_version_was_not_given_is_left_alone() -> None:
+def test_partitions_before_the_first_window_are_ignored() -> None:
     first = plan(lake("abcdef"), None, first=2)
     champion = Manifest("files", "int").plus(lake("abcdef"), first.train)
     window = plan(lake("abcdefg"), champion, replay=0.5, first=2)
@@ -139,7 +142,7 @@ def test_what_the_first_version_was_not_given_is_left_alone() -> None:
     assert (late.train, late.late) == (("1", "2", "3", "6"), ("1", "2", "3"))
 
 
-def test_versions_are_judged_on_what_neither_was_trained_on() -> None:
+def test_holdout_excludes_rows_seen_by_either_version() -> None:
     """Of a day that one of them knows, only those rows count that no version is ever trained on."""
     champion = lake("abcd")
     again = plan(lake("aXcd"), champion)  # nothing but a changed day
@@ -148,40 +151,40 @@ def test_versions_are_judged_on_what_neither_was_trained_on() -> None:
     window = WindowConfig(replay=0.0)
     forced = plan_window(window, EvaluationConfig(2), lake("abcdef"), lake("ab"), rival=lake("abcde"))
     assert (forced.train, forced.holdout, forced.known) == (("3", "4"), ("5", "6"), ("5",))
-    with pytest.raises(DataError, match=r"partition 2 would be all to judge on, and a version was trained on it"):
-        plan_window(window, EvaluationConfig(1, share=0.0), lake("aXcd"), champion)
+    with pytest.raises(DataError, match=r"No unseen rows to evaluate on: partition 2"):
+        plan_window(window, EvaluationConfig(1, holdout_fraction=0.0), lake("aXcd"), champion)
 
 
 @pytest.mark.parametrize(
     ("seen", "champion", "message"),
     [
-        (lake("", until="3"), None, "the lake holds no partition up to 3. Check lake.path"),
-        (lake("a"), None, "the lake holds partition 1, of which partition 1 is held out to judge on: nothing is left"),
-        (lake("abc"), lake("abc"), "nothing is new since the version in service was trained. Wait"),
-        (lake("abcd", until="4"), lake("abc"), "nothing is new up to 4 since the .* trained, of which partition 4 is"),
+        (lake("", until="3"), None, "The lake has no partitions up to 3. Check lake.path"),
+        (lake("a"), None, "No data to train on, apart from partition 1, reserved for evaluation"),
+        (lake("abc"), lake("abc"), "No new data to train on. Wait"),
+        (lake("abcd", until="4"), lake("abc"), "No new data to train on up to 4, apart from partition 4"),
     ],
     ids=str,
 )
-def test_a_night_without_anything_new_fails(seen: Manifest, champion: Manifest | None, message: str) -> None:
+def test_window_without_new_data_raises(seen: Manifest, champion: Manifest | None, message: str) -> None:
     with pytest.raises(DataError, match=message):
         plan(seen, champion)
 
 
-def test_ten_thousand_partitions_are_few() -> None:
+def test_window_handles_ten_thousand_partitions() -> None:
     digests = {str(i): "a" for i in range(10_000)}
     window = plan(lake(digests | {"5000": "b"}), lake({k: v for k, v in digests.items() if int(k) < 9_990}))
     assert (len(window.train), window.train[0], window.holdout) == (10, "5000", ("9999",))
 
 
-def test_what_has_become_of_the_past_is_told_once() -> None:
+def test_late_changed_and_deleted_partitions_are_reported_once() -> None:
     champion = Manifest("files", "int").plus(lake("ab defg"), ("1", "2", "4", "5", "6"))
     seen = lake("aXc  fgh")
     window = plan(seen, champion)
     assert window.notices == (
-        "partition 3 came late.",
-        "partition 2 changed since the version in service was trained, and counts as new.",
-        "each of 2 partitions (4 to 5) is gone. The version in service was trained on it, and what it has learnt there "
-        "stays.",
+        "partition 3 arrived late.",
+        "partition 2 changed after it was trained on, and will be trained on again.",
+        "each of 2 partitions (4 to 5) was deleted from the lake, but the production version was already trained on "
+        "it.",
     )
     heir = champion.plus(seen, window.train)
     assert [(p.value, p.gone) for p in heir.partitions if p.gone] == [("4", True), ("5", True)]

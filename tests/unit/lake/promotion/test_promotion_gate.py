@@ -1,4 +1,4 @@
-"""Two models over the same rows: figures like those of `evaluate`, intervals like those of theory, and the rules."""
+"""The promotion gate: metrics match `evaluate`, intervals match theory, and each rule applies."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ import sparkdl
 from sparkdl import nn
 from sparkdl.config.retraining import EvaluationConfig
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.lake.promotion.gate import Score, Verdict, challenge, decide
-from sparkdl.lake.promotion.scores import BUCKETS, scores_of
+from sparkdl.lake.promotion.gate import Score, Verdict, apply_promotion_rules, evaluate_candidate
+from sparkdl.lake.promotion.scores import BUCKETS, accumulate_scores
 from sparkdl.train import METRICS, Training
 
 ROWS = 4000
@@ -52,27 +52,27 @@ def classes() -> pa.Table:
 
 @pytest.mark.parametrize("name", ["mse", "mae", "r2"])
 @pytest.mark.parametrize("weight", [None, "w"])
-def test_values_are_judged_as_evaluate_does(values: pa.Table, name: str, weight: str | None) -> None:
+def test_regression_metrics_match_evaluate(values: pa.Table, name: str, weight: str | None) -> None:
     metric = METRICS[name]()
     models = [replace(linear(values, w, target=1, weight=weight), metrics=(metric,)) for w in ([2, 0], [1, 0.5])]
-    (found,), figure = scores_of(models, metric, [values], ["group"])
+    (result,), compute_metric = accumulate_scores(models, metric, [values], ["group"])
     for i, model in enumerate(models):
         expected = model.evaluate(values, workers=1)[name]
-        assert figure(i, found.buckets[i].sum(axis=0)) == pytest.approx(expected, rel=1e-5)
+        assert compute_metric(i, result.buckets[i].sum(axis=0)) == pytest.approx(expected, rel=1e-5)
         for value in ("a", "b", None):
             rows = values.filter(pa.array([v == value for v in values["group"].to_pylist()]))
-            sums = found.slices["group", str(value or "null")][i]
-            assert figure(i, sums) == pytest.approx(model.evaluate(rows, workers=1)[name], rel=1e-5)
+            sums = result.slices["group", str(value or "null")][i]
+            assert compute_metric(i, sums) == pytest.approx(model.evaluate(rows, workers=1)[name], rel=1e-5)
 
 
 @pytest.mark.parametrize("name", ["accuracy", "log_loss", "auc"])
-def test_classes_are_judged_as_evaluate_does(classes: pa.Table, name: str) -> None:
+def test_classification_metrics_match_evaluate(classes: pa.Table, name: str) -> None:
     rows, metric = classes.filter(pa.array(classes["y"].to_numpy() < 2)), METRICS[name]()
     models = [replace(linear(rows, w), metrics=(metric,)) for w in ([-1, 1, 0, 0], [0, -0.5, 0, 0.3])]
-    (found,), figure = scores_of(models, metric, [rows])
+    (result,), compute_metric = accumulate_scores(models, metric, [rows])
     for i, model in enumerate(models):
         expected = model.evaluate(rows, workers=1)[name]
-        assert figure(i, found.buckets[i].sum(axis=0)) == pytest.approx(expected, rel=1e-5)
+        assert compute_metric(i, result.buckets[i].sum(axis=0)) == pytest.approx(expected, rel=1e-5)
 
 
 def test_a_class_that_one_model_does_not_know_counts_against_it(classes: pa.Table) -> None:
@@ -80,38 +80,38 @@ def test_a_class_that_one_model_does_not_know_counts_against_it(classes: pa.Tabl
     two = linear(classes.filter(pa.array(y < 2)), [-1, 1, 0, 0])
     three = linear(classes.take(np.argsort(-y, kind="stable")[:: ROWS // 40]), [-1, 1, 3, 0, 0, -4.5])
     assert (two.classes, three.classes) == ((0, 1), (0, 1, 2))
-    (found,), figure = scores_of([three, two], METRICS["accuracy"](), [classes])
-    assert figure(1, found.buckets[1].sum(axis=0)) == pytest.approx(np.mean((x > 0) == y))
-    assert figure(0, found.buckets[0].sum(axis=0)) == pytest.approx(np.mean(np.where(x > 2.25, 2, x > 0) == y))
-    (found,), _ = scores_of([two], METRICS["accuracy"](), [classes])
-    assert (found.unknown, found.buckets[0, :, 2].sum()) == (np.sum(y == 2), np.sum(y < 2))
+    (result,), compute_metric = accumulate_scores([three, two], METRICS["accuracy"](), [classes])
+    assert compute_metric(1, result.buckets[1].sum(axis=0)) == pytest.approx(np.mean((x > 0) == y))
+    assert compute_metric(0, result.buckets[0].sum(axis=0)) == pytest.approx(np.mean(np.where(x > 2.25, 2, x > 0) == y))
+    (result,), _ = accumulate_scores([two], METRICS["accuracy"](), [classes])
+    assert (result.unknown, result.buckets[0, :, 2].sum()) == (np.sum(y == 2), np.sum(y < 2))
 
 
 def test_rows_of_one_key_share_a_bucket(values: pa.Table) -> None:
     customer = pa.array(np.arange(ROWS) % 7)
     model = linear(values.append_column("customer", customer), [2, 0], target=1, key=("customer",))
-    (found,), _ = scores_of([model], METRICS["mse"](), [values.append_column("customer", customer)])
-    assert sorted(found.buckets[0, :, 2][found.buckets[0, :, 2] > 0])[0] >= ROWS // 7
+    (result,), _ = accumulate_scores([model], METRICS["mse"](), [values.append_column("customer", customer)])
+    assert sorted(result.buckets[0, :, 2][result.buckets[0, :, 2] > 0])[0] >= ROWS // 7
     model = linear(values, [2, 0], target=1)
-    counts = scores_of([model], METRICS["mse"](), [values])[0][0].buckets[0, :, 2]
+    counts = accumulate_scores([model], METRICS["mse"](), [values])[0][0].buckets[0, :, 2]
     assert abs(counts - ROWS / BUCKETS).max() < 6 * np.sqrt(ROWS / BUCKETS)
 
 
-def test_the_interval_is_that_of_theory(values: pa.Table) -> None:
+def test_bootstrap_interval_matches_the_normal_approximation(values: pa.Table) -> None:
     """A mean of independent differences d has the interval mean d +- 1.96 s / sqrt(n); 100 buckets know s to 7 %."""
     new, old = linear(values, [1.9, 0], target=1), linear(values, [1.6, 0], target=1)
-    found = challenge(new, old, values, None, CONFIG)
+    result = evaluate_candidate(new, old, values, None, CONFIG)
     x, y = (values[name].to_numpy() for name in ("x", "y"))
     d = (y - 1.6 * x) ** 2 - (y - 1.9 * x) ** 2
     half = 1.96 * d.std() / np.sqrt(ROWS)
-    assert found.interval is not None
-    assert found.gain == pytest.approx(d.mean(), rel=1e-4)
-    assert np.mean(found.interval) == pytest.approx(d.mean(), abs=0.2 * half)
-    assert np.diff(found.interval)[0] == pytest.approx(2 * half, rel=0.25)
-    assert (found.reasons, found.certainty, found.metric) == ((), 1.0, "mse")
-    assert challenge(old, new, values, None, CONFIG).reasons == ("it is worse with a probability of 100%",)
-    assert challenge(old, new, values, None, replace(CONFIG, margin=0.5)).reasons == ()
-    same = challenge(new, new, values, None, replace(CONFIG, certainty=0.95))
+    assert result.interval is not None
+    assert result.gain == pytest.approx(d.mean(), rel=1e-4)
+    assert np.mean(result.interval) == pytest.approx(d.mean(), abs=0.2 * half)
+    assert np.diff(result.interval)[0] == pytest.approx(2 * half, rel=0.25)
+    assert (result.reasons, result.certainty, result.metric) == ((), 1.0, "mse")
+    assert evaluate_candidate(old, new, values, None, CONFIG).reasons == ("it is worse with a probability of 100%",)
+    assert evaluate_candidate(old, new, values, None, replace(CONFIG, margin=0.5)).reasons == ()
+    same = evaluate_candidate(new, new, values, None, replace(CONFIG, confidence=0.95))
     assert (same.gain, same.reasons) == (0.0, ())
 
 
@@ -120,61 +120,66 @@ def verdict(**given: Any) -> Verdict:
 
 
 @pytest.mark.parametrize(
-    ("found", "config", "reasons"),
+    ("result", "config", "reasons"),
     [
-        (verdict(), {"certainty": 0.2}, ()),
-        (verdict(), {"certainty": 0.3}, ("it is worse with a probability of 75%",)),
-        (verdict(), {"certainty": 0.3, "margin": 0.02}, ()),
-        (verdict(), {"certainty": 0.8, "margin": 0.02}, ("it is worse by more than 0.02 with a probability of 25%",)),
+        (verdict(), {"confidence": 0.2}, ()),
+        (verdict(), {"confidence": 0.3}, ("it is worse with a probability of 75%",)),
+        (verdict(), {"confidence": 0.3, "margin": 0.02}, ()),
+        (verdict(), {"confidence": 0.8, "margin": 0.02}, ("it is worse by more than 0.02 with a probability of 25%",)),
         (verdict(slices={"a = 1": Score(200, 0.5, 0.6), "a = 2": Score(99, 0.1, 0.6)}), {}, ()),
         (
             verdict(slices={"a = 1": Score(200, 0.5, 0.6), "a = 2": Score(99, 0.1, 0.6)}),
             {"floor": 0.55},
             ("its auc misses the floor 0.55 for a = 1 (0.5 on 200 rows)",),
         ),
-        (verdict(slices={"a = 1": Score(200, 0.5, 0.4)}), {"floor": 0.55}, ()),  # the one in service is no better
+        (verdict(slices={"a = 1": Score(200, 0.5, 0.4)}), {"floor": 0.55}, ()),  # production is no better
         (verdict(older=Score(500, 0.6, 0.7)), {}, ()),
         (verdict(older=Score(500, 0.6, 0.7)), {"forgetting": 0.11}, ()),
         (
             verdict(older=Score(500, 0.6, 0.7)),
             {"forgetting": 0.05},
-            ("it has forgotten: its auc on older partitions is worse by 0.1",),
+            ("its auc on older partitions is worse by 0.1",),
         ),
-        (replace(verdict(), score=Score(1000, float("nan"), 0.71)), {"certainty": 0.01}, ("its auc is nan",)),
-        (replace(verdict(), score=Score(1000, 0.3)), {"certainty": 0.99}, ()),
+        (replace(verdict(), score=Score(1000, float("nan"), 0.71)), {"confidence": 0.01}, ("its auc is nan",)),
+        (replace(verdict(), score=Score(1000, 0.3)), {"confidence": 0.99}, ()),
     ],
 )
-def test_the_rules(found: Verdict, config: dict[str, Any], reasons: tuple[str, ...]) -> None:
+def test_promotion_rules_give_their_reasons(result: Verdict, config: dict[str, Any], reasons: tuple[str, ...]) -> None:
     gains = np.array([-0.03, -0.015, -0.01, 0.01])
-    given = {"certainty": 0.01, **config}
-    assert decide(found, None if found.score.champion is None else gains, EvaluationConfig(**given)).reasons == reasons
+    given = {"confidence": 0.01, **config}
+    assert (
+        apply_promotion_rules(
+            result, None if result.score.champion is None else gains, EvaluationConfig(**given)
+        ).reasons
+        == reasons
+    )
 
 
-def test_an_error_has_a_ceiling() -> None:
-    found = Verdict("mse", Score(1000, 2.0), slices={"a = 1": Score(200, 2.5), "a = 2": Score(200, 1.5)})
-    assert decide(found, None, EvaluationConfig(floor=2.0)).reasons == (
+def test_floor_is_an_upper_bound_for_error_metrics() -> None:
+    result = Verdict("mse", Score(1000, 2.0), slices={"a = 1": Score(200, 2.5), "a = 2": Score(200, 1.5)})
+    assert apply_promotion_rules(result, None, EvaluationConfig(floor=2.0)).reasons == (
         "its mse misses the floor 2 for a = 1 (2.5 on 200 rows)",
     )
 
 
-def test_what_cannot_be_compared(values: pa.Table, classes: pa.Table) -> None:
+def test_invalid_comparisons_are_rejected(values: pa.Table, classes: pa.Table) -> None:
     model = linear(values, [2, 0], target=1)
     with pytest.raises(ConfigError, match=r"evaluation.metric: auc compares probabilities of classes"):
-        challenge(model, None, values, None, replace(CONFIG, metric=METRICS["auc"]()))
-    with pytest.raises(DataError, match="there are no rows to judge on"):
-        challenge(model, None, values.slice(0, 0), None, CONFIG)
+        evaluate_candidate(model, None, values, None, replace(CONFIG, metric=METRICS["auc"]()))
+    with pytest.raises(DataError, match="no usable holdout rows"):
+        evaluate_candidate(model, None, values.slice(0, 0), None, CONFIG)
     with pytest.raises(ConfigError, match=r"names 'x', which has 4,000 values"):
-        challenge(model, None, values, None, replace(CONFIG, slices=("x",)))
+        evaluate_candidate(model, None, values, None, replace(CONFIG, slices=("x",)))
     other = replace(model, data=replace(model.data, spec=replace(model.data.spec, label="w")))
     with pytest.raises(ConfigError, match="that predict 'y' and 'w' cannot be compared"):
-        challenge(model, other, values, None, CONFIG)
+        evaluate_candidate(model, other, values, None, CONFIG)
 
 
-def test_rows_that_tell_nothing_put_nothing_in_service(classes: pa.Table) -> None:
+def test_uninformative_holdout_prevents_promotion(classes: pa.Table) -> None:
     """Of one class alone every model has the area 0.5, the worst one, too."""
     two = classes.filter(pc.less(classes["y"], 2))
     model, only = linear(two, [1, -1, 0, 0]), two.filter(pc.equal(two["y"], 1))
-    with pytest.raises(DataError, match=r"rows to judge on tell no auc: all have the same label\. Check the latest"):
-        challenge(model, model, only, None, replace(CONFIG, metric=METRICS["auc"]()))
-    few = decide(Verdict("auc", Score(1, 0.7, 0.6)), np.array([0.1]), CONFIG)
-    assert few.reasons == ("1 row is too few to judge on",)
+    with pytest.raises(DataError, match=r"auc is undefined because all .* rows have the same label\. Check the latest"):
+        evaluate_candidate(model, model, only, None, replace(CONFIG, metric=METRICS["auc"]()))
+    few = apply_promotion_rules(Verdict("auc", Score(1, 0.7, 0.6)), np.array([0.1]), CONFIG)
+    assert few.reasons == ("the holdout must have at least 10 rows, but has 1",)

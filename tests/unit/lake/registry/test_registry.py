@@ -1,4 +1,4 @@
-"""The registry is as it was or as it would have been, wherever its writer dies, and one of two promotions counts."""
+"""Registry changes are atomic under crashes and concurrent promotions."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from sparkdl.storage.files import Files, LocalFiles
 from tests.support.stores import Killed, MemoryFiles
 
 
-def added(registry: Registry, serves: bool = True, **about: Any) -> Version:
-    """A version that goes on from the one in service, and takes its place."""
+def add_version(registry: Registry, serves: bool = True, **about: Any) -> Version:
+    """Publish a child of the production version and, by default, promote it."""
 
     def write(folder: str) -> None:
         for name in ("weights", "model"):
@@ -33,15 +33,15 @@ def added(registry: Registry, serves: bool = True, **about: Any) -> Version:
     return version
 
 
-def whole(version: Version, files: Files) -> bool:
+def is_complete(version: Version, files: Files) -> bool:
     return files.listdir(version.model) == ["model", "weights"]
 
 
 def state(registry: Registry) -> tuple[str | None, list[str]]:
-    """What users see: the version in service and all others."""
+    """Return the name of the production version and the names of all versions."""
     current = registry.current()
     versions = registry.versions()
-    assert all(whole(version, registry.files) for version in versions)
+    assert all(is_complete(version, registry.files) for version in versions)
     assert current is None or current in versions
     return None if current is None else current.name, [version.name for version in versions]
 
@@ -60,22 +60,22 @@ def registry(request: pytest.FixtureRequest, tmp_path: Path) -> Registry:
     return Registry(kinds[request.param](), str(tmp_path), "flights")
 
 
-def test_versions_follow_each_other(registry: Registry) -> None:
+def test_versions_are_numbered_consecutively(registry: Registry) -> None:
     assert state(registry) == (None, [])
-    first, second = added(registry, as_of="2013-02-01"), added(registry)
+    first, second = add_version(registry, as_of="2013-02-01"), add_version(registry)
     assert state(registry) == ("000002", ["000001", "000002"])
     assert (first.parent, second.parent) == (None, "000001")
     assert registry.version("1").about["as_of"] == "2013-02-01"
     assert [(p.version, p.reason) for p in registry.promotions()] == [("000001", "better"), ("000002", "better")]
-    with pytest.raises(ConfigError, match=r"has no version '7'\. It has 000001, 000002"):
+    with pytest.raises(ConfigError, match=r"has no version '7'\. Available versions: 000001, 000002"):
         registry.version("7")
 
 
-def test_rollback_goes_to_the_parent_and_stays_on_record(registry: Registry) -> None:
-    with pytest.raises(ConfigError, match="no version in service"):
+def test_rollback_restores_the_parent_and_is_logged(registry: Registry) -> None:
+    with pytest.raises(ConfigError, match="no production version"):
         registry.rollback()
     for _ in range(3):
-        added(registry)
+        add_version(registry)
     assert [registry.rollback().name, registry.rollback().name] == ["000002", "000001"]
     with pytest.raises(ConfigError, match=r"000001 .* has no parent"):
         registry.rollback()
@@ -84,14 +84,14 @@ def test_rollback_goes_to_the_parent_and_stays_on_record(registry: Registry) -> 
     assert registry.promotions()[-1].reason == "a mistake"
 
 
-def test_retention_spares_what_serves_and_its_parent(registry: Registry) -> None:
+def test_pruning_keeps_production_and_its_parent(registry: Registry) -> None:
     for _ in range(6):
-        added(registry)
+        add_version(registry)
     registry.rollback("3")
     assert registry.retire(keep=2) == ["000001", "000004"]
     assert state(registry) == ("000003", ["000002", "000003", "000005", "000006"])
     assert registry.retire(keep=2) == []
-    assert added(registry).name == "000007"
+    assert add_version(registry).name == "000007"
 
 
 def test_a_failed_writer_leaves_no_version(registry: Registry) -> None:
@@ -99,15 +99,15 @@ def test_a_failed_writer_leaves_no_version(registry: Registry) -> None:
         registry.files.write_bytes(f"{folder}/model/weights", b"half")
         raise OSError("No space left on device")
 
-    added(registry)
+    add_version(registry)
     with pytest.raises(OSError, match="No space"):
         registry.publish(full, {})
     assert state(registry) == ("000001", ["000001"])
 
 
-def test_damaged_records_and_versions_are_passed_over(registry: Registry, caplog: pytest.LogCaptureFixture) -> None:
+def test_corrupt_promotions_and_versions_are_skipped(registry: Registry, caplog: pytest.LogCaptureFixture) -> None:
     for _ in range(3):
-        added(registry)
+        add_version(registry)
     files, root = registry.files, registry.root
     files.write_bytes(f"{root}/serving/000004.json", b'{"version": "0000')
     assert state(registry)[0] == "000003"
@@ -115,8 +115,8 @@ def test_damaged_records_and_versions_are_passed_over(registry: Registry, caplog
     files.write_bytes(f"{root}/versions/000003/version.json", text.replace(b"000002", b"000001"))
     assert state(registry) == ("000002", ["000001", "000002"])
     assert "000003 of" in caplog.text
-    assert "is missing or damaged; taking the one that served before" in caplog.text
-    assert added(registry).name == "000004"  # a number is never used for something else
+    assert "is missing or corrupt; using the previous production version" in caplog.text
+    assert add_version(registry).name == "000004"  # a number is never used for something else
     assert state(registry)[0] == "000004"
 
 
@@ -124,10 +124,10 @@ def test_damaged_records_and_versions_are_passed_over(registry: Registry, caplog
 @pytest.mark.parametrize("atomic", [True, False], ids=["disk", "object store"])
 @pytest.mark.parametrize(
     "act",
-    [added, lambda r: added(r, serves=False), Registry.rollback, registry_retire],
+    [add_version, lambda r: add_version(r, serves=False), Registry.rollback, registry_retire],
     ids=["publish and promote", "publish", "rollback", "retire"],
 )
-def test_wherever_the_writer_ends(
+def test_registry_is_consistent_after_a_crash_at_any_write(
     act: Callable[[Registry], Any], atomic: bool, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """At each of its changes of the store in turn, until it survives them all."""
@@ -136,7 +136,7 @@ def test_wherever_the_writer_ends(
     def fresh() -> Registry:
         registry = Registry(MemoryFiles(atomic), "lake", "flights")
         for _ in range(4):
-            added(registry)
+            add_version(registry)
         registry.rollback()
         return registry
 
@@ -144,8 +144,8 @@ def test_wherever_the_writer_ends(
     before = state(after)
     act(after)
     possible = [before, state(after)]
-    if act is added:
-        possible.append((before[0], possible[1][1]))  # published, and not yet in service
+    if act is add_version:
+        possible.append((before[0], possible[1][1]))  # published, and not yet promoted
     ended = 0
     while True:
         registry = fresh()
@@ -158,24 +158,24 @@ def test_wherever_the_writer_ends(
             break
         ended += 1
         files.restart()
-        found = state(registry)
-        assert found[0] in (before[0], possible[1][0])
+        recovered = state(registry)
+        assert recovered[0] in (before[0], possible[1][0])
         if act is not registry_retire:
-            assert found in possible
-        assert {*possible[0][1]} & {*possible[1][1]} <= {*found[1]} <= {*possible[0][1]} | {*possible[1][1]}
+            assert recovered in possible
+        assert {*possible[0][1]} & {*possible[1][1]} <= {*recovered[1]} <= {*possible[0][1]} | {*possible[1][1]}
         # The next run carries on: what it does counts, and nothing half-written stays for long.
-        newest = added(registry)
+        newest = add_version(registry)
         registry.retire(1)
-        assert state(registry) == (newest.name, sorted([str(found[0]), newest.name]))
-        assert {path.split("/")[3] for path in files.contents if "/versions/" in path} == {found[0], newest.name}
+        assert state(registry) == (newest.name, sorted([str(recovered[0]), newest.name]))
+        assert {path.split("/")[3] for path in files.contents if "/versions/" in path} == {recovered[0], newest.name}
     assert ended >= 3
 
 
-def promoted_at_once(registry: Registry, writers: int) -> list[bool]:
-    """What each of several writers is told that replace the version in service at the same time."""
+def promote_concurrently(registry: Registry, writers: int) -> list[bool]:
+    """Promote several versions concurrently, and return each writer's result."""
     current = registry.current()
     before = None if current is None else current.name
-    versions = [added(registry, serves=False).name for _ in range(writers)]
+    versions = [add_version(registry, serves=False).name for _ in range(writers)]
     results: dict[str, bool] = {}
     start = threading.Barrier(writers)
 
@@ -195,30 +195,30 @@ def promoted_at_once(registry: Registry, writers: int) -> list[bool]:
     return [results[version] for version in versions]
 
 
-def test_one_of_two_promotions_at_once_counts(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_concurrent_promotion_wins(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sparkdl.storage.lock.POLL_S", 0.001)
     for _ in range(3):
-        assert promoted_at_once(registry, 2).count(True) == 1
+        assert promote_concurrently(registry, 2).count(True) == 1
     assert len(registry.promotions()) == 3
 
 
-def test_the_store_decides_where_a_lock_was_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_promotion_wins_even_with_an_expired_lock(monkeypatch: pytest.MonkeyPatch) -> None:
     """A process that was frozen for long believes that it still has the lock."""
     owner = {"user": "me", "host": "here"}
     frozen = [nullcontext(SimpleNamespace(owner=owner | {"token": str(i)})) for i in range(40)]
     monkeypatch.setattr(module, "Lock", lambda *_: frozen.pop())
     registry = Registry(MemoryFiles(), "lake", "flights")
     for _ in range(5):
-        assert promoted_at_once(registry, 8).count(True) == 1
+        assert promote_concurrently(registry, 8).count(True) == 1
 
 
-def test_one_run_at_a_time(registry: Registry) -> None:
+def test_second_run_cannot_take_the_lock(registry: Registry) -> None:
     with (
         registry.lock(),
         pytest.raises(ConfigError, match=r"the registry .*flights is in use by process"),
         registry.lock(),
     ):
         pass
-    with registry.lock(), suppress(ConfigError):
+    with registry.lock():
         registry.publish(lambda _: None, {})
-        assert registry.promote("000001", None, "an operator needs not wait for the night to end")
+        assert registry.promote("000001", None, "promotion does not need the run's lock")

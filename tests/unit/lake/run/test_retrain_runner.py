@@ -1,4 +1,4 @@
-"""Nights over a small lake in memory: what serves afterwards, what it was trained on, and what a killed run leaves."""
+"""Retraining runs on an in-memory lake: promotion, manifests and crash recovery."""
 
 from __future__ import annotations
 
@@ -20,13 +20,14 @@ from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.registry.run_records import all_records
 from sparkdl.lake.registry.store import Registry, Version
-from sparkdl.lake.run.optimizer_state import OptimizerState
-from sparkdl.lake.run.runner import Night
+from sparkdl.lake.run.optimizer_state import OptimizerState, read_optimizer_state
+from sparkdl.lake.run.runner import RetrainResult
+from sparkdl.lake.validation.statistics import Statistics
 from sparkdl.optim import SGD, Adam
 from sparkdl.storage.files import LocalFiles
-from sparkdl.storage.tensors import unpack
+from sparkdl.storage.tensors import pack, unpack
 from sparkdl.train import Run
-from tests.support.lakes import ROWS, TABLES, Found, Tables, day, run_night
+from tests.support.lakes import ROWS, TABLES, Findings, Tables, day, run_night
 from tests.support.stores import Killed
 
 PHASES = ["3: listing the lake's partitions", "checking the new rows", "comparing the versions", "publishing"]
@@ -49,37 +50,37 @@ def registry(config: Config) -> Registry:
 
 
 @pytest.fixture
-def night(tmp_path: Path, registry: Registry, lake: Tables) -> Callable[..., Night]:
-    def run(as_of: int, force: bool = False, anew: bool = False, **sections: Any) -> Night:
+def retrain(tmp_path: Path, registry: Registry, lake: Tables) -> Callable[..., RetrainResult]:
+    def run(as_of: int, force: bool = False, from_scratch: bool = False, **sections: Any) -> RetrainResult:
         tables = {name: {**TABLES.get(name, {}), **keys} for name, keys in sections.items()}
         changed = from_dict(TABLES | tables, folder=str(tmp_path))
-        return run_night(changed, registry, lake, as_of, force, anew)
+        return run_night(changed, registry, lake, as_of, force, from_scratch)
 
     return run
 
 
 def current(registry: Registry) -> Version:
-    """The version in service."""
-    found = registry.current()
-    assert found is not None
-    return found
+    """The production version."""
+    result = registry.current()
+    assert result is not None
+    return result
 
 
 def trained_on(registry: Registry) -> dict[str, int | None]:
-    """The partitions that the version in service was trained on, and their rows."""
+    """The partitions that the production version was trained on, and their rows."""
     text = json.loads(registry.files.read_bytes(f"{current(registry).folder}/manifest.json"))
     text.pop("crc32")
     return {partition.value: partition.rows for partition in Manifest.from_json(text).partitions}
 
 
-def test_every_night_trains_on_what_is_new(
-    night: Callable[..., Night], registry: Registry, capsys: pytest.CaptureFixture[str]
+def test_each_run_trains_on_new_partitions(
+    retrain: Callable[..., RetrainResult], registry: Registry, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    first = night(3)
+    first = retrain(3)
     assert [line for line in capsys.readouterr().err.splitlines() if line in PHASES] == PHASES
     assert (first.decision, first.record["version"], trained_on(registry)) == ("promoted", "000001", {"1": 60, "2": 60})
-    assert str(first).startswith("3: version 000001 is in service. accuracy ")
-    second = night(5)
+    assert str(first).startswith("3: version 000001 was promoted. accuracy ")
+    second = retrain(5)
     assert second.record["evaluation"]["score"]["rows"] == ROWS
     assert (second.record["rows"], second.record["window"]["new"]) == (2 * ROWS, 3)
     assert trained_on(registry) == {"1": 60, "2": 60, "3": 60, "4": 60}
@@ -92,121 +93,125 @@ def test_every_night_trains_on_what_is_new(
     assert [*second.record["seconds"]] == ["plan", "check", "read", "train", "evaluate", "publish"]
 
 
-def test_a_night_that_was_done_is_not_repeated_unless_forced(night: Callable[..., Night], registry: Registry) -> None:
-    night(3)
-    night(4)
-    again = night(4)
+def test_completed_run_is_repeated_only_with_force(retrain: Callable[..., RetrainResult], registry: Registry) -> None:
+    retrain(3)
+    retrain(4)
+    again = retrain(4)
     assert (again.repeated, len(registry.versions()), len(all_records(registry))) == (True, 2, 2)
-    assert str(again).endswith("Nothing was trained now; --force repeats it.")
-    forced = night(4, force=True)
+    assert str(again).endswith("Use --force (force=True in Python) to repeat it.")
+    forced = retrain(4, force=True)
     version = registry.version(forced.record["version"])
     assert (version.name, version.parent, version.about["replaces"]) == ("000003", "000001", "000002")
-    with pytest.raises(DataError, match=r"000003 in service is as of 4, later than 3, .* rollback .*blobs --to"):
-        night(3, force=True)
+    with pytest.raises(DataError, match=r"000003 is as of 4, later than 3, .* rollback .*blobs --to"):
+        retrain(3, force=True)
     assert "stopped" in [record["decision"] for record in all_records(registry)]
 
 
-def test_nothing_new_is_an_error_that_is_on_record(night: Callable[..., Night], registry: Registry) -> None:
-    night(8)
-    with pytest.raises(DataError, match="nothing is new up to 9 since"):
-        night(9)
+def test_run_without_new_data_raises_and_is_recorded(retrain: Callable[..., RetrainResult], registry: Registry) -> None:
+    retrain(8)
+    with pytest.raises(DataError, match="No new data to train on up to 9"):
+        retrain(9)
     assert [record["decision"] for record in all_records(registry)] == ["promoted", "stopped"]
     assert len(registry.versions()) == 1
 
 
-def test_a_worse_version_does_not_serve(night: Callable[..., Night], registry: Registry, lake: Tables) -> None:
-    night(4)
-    lake |= {4: day(4, turned=True), 5: day(5, turned=True), 6: day(6)}
-    bad = night(6, training={"epochs": 30})
+def test_worse_version_is_not_promoted(retrain: Callable[..., RetrainResult], registry: Registry, lake: Tables) -> None:
+    retrain(4)
+    lake |= {4: day(4, flipped=True), 5: day(5, flipped=True), 6: day(6)}
+    bad = retrain(6, training={"epochs": 30})
     assert bad.decision == "kept"
-    assert "version 000002 does not serve: it is worse with a probability of 100%. Version 000001 stays" in str(bad)
+    assert "version 000002 was not promoted: it is worse with a probability of 100%. Version 000001 stays" in str(bad)
     assert trained_on(registry) == {"1": 60, "2": 60, "3": 60}
     lake |= {4: day(4), 5: day(5)}
-    assert night(7).record["rows"] == 3 * ROWS  # the next night has all that is new since the version in service
+    assert retrain(7).record["rows"] == 3 * ROWS  # the next run has all that is new since the production version
     assert trained_on(registry) == {str(d): 60 for d in range(1, 7)}
 
 
-def test_after_a_rollback_the_next_night_goes_on_from_there(
-    night: Callable[..., Night], registry: Registry, lake: Tables
+def test_next_run_starts_from_the_rolled_back_version(
+    retrain: Callable[..., RetrainResult], registry: Registry, lake: Tables
 ) -> None:
     for as_of in (3, 4, 5):
-        night(as_of)
+        retrain(as_of)
     registry.rollback("1")
     lake[2] = day(20)  # ingested again
-    assert night(6).record["window"]["fresh"] == 4
+    assert retrain(6).record["window"]["fresh"] == 4
     version = current(registry)
     assert (version.parent, trained_on(registry)) == ("000001", {str(d): 60 for d in range(1, 6)})
 
 
-def test_what_an_operator_has_taken_back_stays_back(night: Callable[..., Night], registry: Registry) -> None:
-    """The run for night 4 died between putting its version in service and its record, and is repeated later."""
-    night(3)
-    night(4)
+def test_crash_recovery_does_not_undo_a_rollback(retrain: Callable[..., RetrainResult], registry: Registry) -> None:
+    """The run for partition 4 crashed after promoting its version but before writing its record."""
+    retrain(3)
+    retrain(4)
     for path in Path(registry.root, "nights").glob("4-*.json"):
         path.unlink()
     registry.rollback()
-    again = night(4)
+    again = retrain(4)
     assert (again.decision, current(registry).name) == ("kept", "000001")
-    assert "version 000001 was put in service after it" in str(again)
+    assert "version 000001 was promoted after it" in str(again)
     registry.rollback("2")
-    assert "Now version 000002 is in service." not in str(night(4))
-    assert "Now version 000002 is in service." in str(night(3))
+    assert "Version 000002 is now in production." not in str(retrain(4))
+    assert "Version 000002 is now in production." in str(retrain(3))
 
 
-def test_other_labels_and_metrics_are_refused_before_training(night: Callable[..., Night], registry: Registry) -> None:
-    night(3)
-    with pytest.raises(ConfigError, match=r"predicts 'y', and data.label is 'z'. Give the new model a registry.name"):
-        night(5, data={"features": ["x"], "label": "z"}, anew=True)
+def test_incompatible_label_or_metric_is_rejected_before_training(
+    retrain: Callable[..., RetrainResult], registry: Registry
+) -> None:
+    retrain(3)
+    with pytest.raises(ConfigError, match=r"predicts 'y', but data.label is 'z'. Use a different registry.name"):
+        retrain(5, data={"features": ["x"], "label": "z"}, from_scratch=True)
     with pytest.raises(ConfigError, match=r"evaluation.metric: r2 compares values, which SoftmaxCrossEntropy does not"):
-        night(5, evaluation={"metric": "r2"})
+        retrain(5, evaluation={"metric": "r2"})
     Path(current(registry).folder, "manifest.json").write_text("{")
     with pytest.raises(ModelFormatError, match=r"version 000001 is damaged: .*manifest.json.* registry rollback"):
-        night(5)
+        retrain(5)
 
 
-def test_a_check_stops_the_night(night: Callable[..., Night], registry: Registry, lake: Tables) -> None:
-    night(3)
+def test_failed_check_stops_the_run(retrain: Callable[..., RetrainResult], registry: Registry, lake: Tables) -> None:
+    retrain(3)
     lake.stops = ("x has no values.",)
-    with pytest.raises(DataError, match="the checks of 4 stop the night: x has no values"):
-        night(4)
+    with pytest.raises(DataError, match="Data checks stopped the run for 4: x has no values"):
+        retrain(4)
     assert all_records(registry)[-1]["checks"]["stops"] == ["x has no values."]
     lake.stops = ()
-    assert night(4).decision == "promoted"
+    assert retrain(4).decision == "promoted"
 
 
-def test_other_features_need_a_start_anew(night: Callable[..., Night], registry: Registry) -> None:
-    night(3)
-    with pytest.raises(ConfigError, match=r"Or leave the weights of version 000001 alone: --anew\."):
-        night(5, data={"features": ["x"]})
-    found = night(5, data={"features": ["x"]}, anew=True)
-    version = registry.version(found.record["version"])
+def test_changed_features_require_from_scratch(retrain: Callable[..., RetrainResult], registry: Registry) -> None:
+    retrain(3)
+    with pytest.raises(ConfigError, match=r"differ from version 000001\. .* --from-scratch"):
+        retrain(5, data={"features": ["x"]})
+    result = retrain(5, data={"features": ["x"]}, from_scratch=True)
+    version = registry.version(result.record["version"])
     assert (version.parent, version.about["replaces"]) == (None, "000001")
-    assert found.record["rows"] == 4 * ROWS
+    assert result.record["rows"] == 4 * ROWS
 
 
-def test_an_operator_decides_while_a_night_trains(
-    night: Callable[..., Night], registry: Registry, lake: Tables, monkeypatch: pytest.MonkeyPatch
+def test_rollback_during_a_run_prevents_promotion(
+    retrain: Callable[..., RetrainResult], registry: Registry, lake: Tables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    night(3)
-    night(4)
+    retrain(3)
+    retrain(4)
     check = lake.check
 
-    def meanwhile(*args: Any) -> Found:
+    def meanwhile(*args: Any) -> Findings:
         registry.rollback()
         return check(*args)
 
     monkeypatch.setattr(lake, "check", meanwhile)
-    found = night(5)
-    assert (found.decision, found.record["version"]) == ("kept", "000003")
-    assert "version 000001 was put in service while it was trained" in str(found)
+    result = retrain(5)
+    assert (result.decision, result.record["version"]) == ("kept", "000003")
+    assert "version 000001 was promoted during this run" in str(result)
 
 
 @pytest.mark.parametrize("kept", [True, False])
-def test_the_optimizer_goes_on_where_it_is_kept(night: Callable[..., Night], registry: Registry, kept: bool) -> None:
-    """Adam counts its updates: 2 epochs over so many minibatches of 20 rows a night."""
+def test_optimizer_state_carries_over_when_enabled(
+    retrain: Callable[..., RetrainResult], registry: Registry, kept: bool
+) -> None:
+    """Adam counts its updates: each run has 2 epochs with minibatches of 20 rows."""
     settings = {"registry": {"optimizer_state": kept}}
-    night(3, **settings)
-    night(5, **settings)
+    retrain(3, **settings)
+    retrain(5, **settings)
     files = [Path(registry.version(name).folder, "optimizer.safetensors") for name in ("1", "2")]
     assert [file.exists() for file in files] == [kept, kept]
     if kept:
@@ -214,12 +219,12 @@ def test_the_optimizer_goes_on_where_it_is_kept(night: Callable[..., Night], reg
         assert [int(unpack(file.read_bytes())["t"][0]) for file in files] == [updates[0], sum(updates)]
 
 
-def test_slots_follow_their_parameters_and_grow_with_them() -> None:
+def test_optimizer_state_grows_with_its_parameters() -> None:
     def fit(units: int, before: Any = None, optimizer: Any = None) -> tuple[Run, OptimizerState]:
         model = nn.Model(nn.Dense(units), nn.SoftmaxCrossEntropy(), (2,))
         size = model.layout.num_trainable
         run, state = Run(np.zeros(size), (optimizer or Adam()).init(np.zeros(size))), OptimizerState(before)
-        state.know(SimpleNamespace(model=model))  # type: ignore[arg-type]
+        state.set_layout(SimpleNamespace(model=model))  # type: ignore[arg-type]
         state.begin(run)
         return run, state
 
@@ -234,15 +239,19 @@ def test_slots_follow_their_parameters_and_grow_with_them() -> None:
 
 
 @pytest.mark.long
-def test_a_night_killed_at_any_write_is_finished_by_the_next_run(
-    night: Callable[..., Night], registry: Registry, lake: Tables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_run_killed_at_any_write_is_finished_by_the_next(
+    retrain: Callable[..., RetrainResult],
+    registry: Registry,
+    lake: Tables,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Its result has the same bits as that of an undisturbed one."""
     config = from_dict(TABLES | {"training": {**TABLES["training"], "epochs": 1}}, folder=str(tmp_path))
-    night(3)
+    retrain(3)
     rest = Path(registry.root).parent
     shutil.copytree(registry.root, rest / "before")
-    expected = sparkdl.load(registry.version(str(night(5, training={"epochs": 1}).record["version"])).model).params
+    expected = sparkdl.load(registry.version(str(retrain(5, training={"epochs": 1}).record["version"])).model).params
     died = 0
     while True:
         name, calls = f"killed-{died + 1}", Calls(died + 1)
@@ -281,3 +290,30 @@ class Calls:
             return act(*args)
 
         return change
+
+
+@pytest.mark.parametrize(
+    "name", ["versions/000001/version.json", "versions/000001/manifest.json", "serving/000001.json", "nights/3-1.json"]
+)
+def test_newer_format_is_rejected_and_not_skipped(
+    retrain: Callable[..., RetrainResult], registry: Registry, name: str
+) -> None:
+    retrain(3)
+    path = Path(registry.root, name)
+    record = json.loads(path.read_text())
+    del record["crc32"]
+    record["format_version"] += 1
+    path.write_text(json.dumps(record))
+    with pytest.raises(ModelFormatError, match=path.name):
+        retrain(3 if name.startswith("nights") else 4)
+
+
+def test_newer_statistics_optimizer_state_and_lock_are_rejected(registry: Registry) -> None:
+    with pytest.raises(ModelFormatError, match="statistics"):
+        Statistics.from_json(Statistics().to_json() | {"format_version": 2})
+    registry.files.write_bytes(f"{registry.root}/state", pack({"t": np.ones(1)}, metadata={"format_version": "2"}))
+    with pytest.raises(ModelFormatError, match="state"):
+        read_optimizer_state(registry.files, f"{registry.root}/state")
+    registry.files.write_bytes(f"{registry.root}/lock", b'{"format_version": 2}')
+    with pytest.raises(ConfigError, match="format version 2"), registry.lock():
+        pass

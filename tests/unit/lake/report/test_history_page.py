@@ -1,4 +1,4 @@
-"""The page of nights: whole HTML without an outside address, with each night's figures, and nothing run from them."""
+"""The HTML report is well-formed and self-contained, and escapes user text."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 
 from sparkdl.lake.registry.store import Promotion
-from sparkdl.lake.report.charts import Mark, bars, marks
-from sparkdl.lake.report.page import nights_page
+from sparkdl.lake.report.charts import Mark, draw_bar_chart, draw_line_chart
+from sparkdl.lake.report.page import render_page
 
 VOID = {"meta", "polyline", "line", "br"}
 
 
 class Reader(HTMLParser):
-    """Holds tags against each other and collects what is shown."""
+    """Parser that checks that tags are balanced and collects the visible text."""
 
     def __init__(self, page: str) -> None:
         super().__init__()
@@ -40,50 +40,63 @@ class Reader(HTMLParser):
         self.text += data if self.open[-1:] != ["style"] else ""
 
 
-def night(as_of: str, decision: str, new: float, old: float | None, **more: Any) -> dict[str, Any]:
+def make_record(as_of: str, decision: str, new: float, old: float | None, **more: Any) -> dict[str, Any]:
     interval = None if old is None else [new - old - 0.01, new - old + 0.01]
     evaluation = {"metric": "auc", "score": {"rows": 9, "challenger": new, "champion": old}, "interval": interval}
     checks = {"warnings": [], "stops": [], "drift": {}}
-    told = {"as_of": as_of, "decision": decision, "reason": f"because of {as_of}", "version": "000001", "rows": 1234}
-    return {**told, "evaluation": evaluation, "checks": checks, "seconds": {"train": 2.5}, **more}
+    content = {"as_of": as_of, "decision": decision, "reason": f"because of {as_of}", "version": "000001", "rows": 1234}
+    return {**content, "evaluation": evaluation, "checks": checks, "seconds": {"train": 2.5}, **more}
 
 
-def test_every_night_is_on_the_page() -> None:
+def test_page_lists_every_run() -> None:
     drift = {"warnings": ["wind has moved."], "stops": [], "drift": {"wind": 1.9, "hour": 0.1}}
     records = [
-        night("2013-02-01", "promoted", 0.71, None),
-        night("2013-02-02", "kept", 0.69, 0.72, checks=drift),
+        make_record("2013-02-01", "promoted", 0.71, None),
+        make_record("2013-02-02", "kept", 0.69, 0.72, checks=drift),
         {"as_of": "2013-02-03", "decision": "stopped", "reason": "nothing is new", "seconds": {}},
     ]
-    page = Reader(nights_page("flights", records, [Promotion("000001", "2013-02-01T03:04:05+00:00", "me", "first")]))
-    for told in ("Version 000001 is in service since 2013-02-01 03:04 UTC", "1,234", "0.72", "2.5", "wind has moved."):
-        assert told in page.text
+    page = Reader(render_page("flights", records, [Promotion("000001", "2013-02-01T03:04:05+00:00", "me", "first")]))
+    for content in (
+        "Version 000001 has been in production since 2013-02-01 03:04 UTC",
+        "1,234",
+        "0.72",
+        "2.5",
+        "wind has moved.",
+    ):
+        assert content in page.text
     assert page.text.index("because of 2013-02-02") < page.text.index("because of 2013-02-01")  # the newest first
     marks = [attributes["class"] for tag, attributes in page.seen if tag == "ellipse"]
     assert marks == ["old", "new", "kept"]
     assert "2013-02-02: wind 1.90" in page.text
 
 
-def test_the_page_is_whole_by_itself_and_runs_nothing() -> None:
+def test_page_is_self_contained_and_escapes_user_text() -> None:
     name = "<script>alert(1)</script>\"'&"
-    records = [night(name, "promoted", 0.7, 0.6, reason=name, version=name), night("x", name, float("nan"), 0.5)]
-    page = nights_page(name, records, [Promotion(name, name, name, name)])
-    found = Reader(page)
-    assert name in found.text
-    assert "script" not in {tag for tag, _ in found.seen}
+    records = [
+        make_record(name, "promoted", 0.7, 0.6, reason=name, version=name),
+        make_record("x", name, float("nan"), 0.5),
+    ]
+    page = render_page(name, records, [Promotion(name, name, name, name)])
+    parsed = Reader(page)
+    assert name in parsed.text
+    assert "script" not in {tag for tag, _ in parsed.seen}
     assert "://" not in page
-    assert not {key for _, attributes in found.seen for key in attributes} & {"src", "href"}
-    Reader(nights_page("none", [], []))
+    assert not {key for _, attributes in parsed.seen for key in attributes} & {"src", "href"}
+    Reader(render_page("none", [], []))
 
 
 @pytest.mark.parametrize("values", [[0.5], [0.0], [0.711, 0.712], [-3.0, 1e6], [5e-7, 4e-7]])
-def test_values_lie_within_the_chart_and_beside_their_lines(values: list[float]) -> None:
-    chart = marks(["a", "b"], [[Mark(i, value, "new", "") for i, value in enumerate(values)]], "m")
+def test_points_lie_within_the_axis_range(values: list[float]) -> None:
+    chart = draw_line_chart(["a", "b"], [[Mark(i, value, "new", "") for i, value in enumerate(values)]], "m")
     seen = Reader(chart).seen
     lines = [float(str(a["y1"])) for tag, a in seen if tag == "line"]
     points = [float(str(a["cy"])) for tag, a in seen if tag == "ellipse"]
     assert 2 <= len(lines) <= 7
     assert min(lines) - 0.2 <= min(points) <= max(points) <= max(lines) + 0.2
     assert len({*points}) == len(values)
-    tops = [float(str(a["y"])) for tag, a in Reader(bars(["a"], [Mark(0, 2.0, "bar", "")], "m")).seen if tag == "rect"]
+    tops = [
+        float(str(a["y"]))
+        for tag, a in Reader(draw_bar_chart(["a"], [Mark(0, 2.0, "bar", "")], "m")).seen
+        if tag == "rect"
+    ]
     assert tops == [10.0]

@@ -1,0 +1,105 @@
+"""Spark expressions for partition values and row hashes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+from pyspark.sql.types import (
+    DataType,
+    DateType,
+    DecimalType,
+    DoubleType,
+    LongType,
+    NumericType,
+    TimestampNTZType,
+)
+
+from sparkdl.config.retraining import PartitionType
+from sparkdl.data.spark.columns import named_column
+from sparkdl.lake.partitions.values import normalize_value
+from sparkdl.versions import is_variant, try_cast
+
+__all__ = ["cast_partition_column", "content_hash", "in_partitions", "literal", "row_hash", "unit_hash"]
+
+SPARK_TYPES = {"date": "date", "timestamp": "timestamp", "int": "bigint", "string": "string"}
+
+
+def cast_partition_column(values: Column, given: DataType, kind: PartitionType) -> Column:
+    """Cast partition values of Spark type `given` to `lake.type`. Invalid values become null."""
+    if kind == "timestamp" and isinstance(given, TimestampNTZType):
+        return values  # the session's time zone may skip an hour that the data has
+    if kind != "date" or isinstance(given, DateType):
+        return try_cast(values, SPARK_TYPES[kind])
+    text = values.cast("string")
+    compact = F.when(text.rlike(r"^\d{8}$"), F.regexp_replace(text, r"^(\d{4})(\d\d)(\d\d)$", "$1-$2-$3"))
+    return try_cast(F.coalesce(compact, text), "date")
+
+
+def literal(value: str, kind: PartitionType) -> Column:
+    """Convert a partition value to a Spark literal. Strings bypass the SQL parser, which would expand `${name}`."""
+    return F.lit(value) if kind == "string" else F.expr(_to_sql(value, kind))
+
+
+def in_partitions(name: str, values: Collection[str], kind: PartitionType) -> Column:
+    """Build the condition that the partition column `name` has one of the canonical `values`."""
+    if not values:
+        return F.lit(False)
+    if kind == "string":
+        return F.trim(named_column(name)).isin(*values)
+    # One SQL expression instead of `isin`, which calls the JVM once per value.
+    column, listed = f"`{name.replace('`', '``')}`", ", ".join(_to_sql(value, kind) for value in values)
+    if kind == "timestamp":  # compare wall-clock times, which is what the manifest holds
+        column, listed = f"CAST({column} AS TIMESTAMP_NTZ)", listed.replace("TIMESTAMP", "TIMESTAMP_NTZ")
+    return F.expr(f"{column} IN ({listed})")
+
+
+def _to_sql(value: str, kind: PartitionType) -> str:
+    text = normalize_value(value, kind)
+    return f"{text}L" if kind == "int" else f"{kind.upper()}'{text}'"
+
+
+def content_hash(df: DataFrame, names: Iterable[str]) -> Column:
+    """Hash the named columns to 64 bits. Widening a numeric type, or adding a column of nulls, keeps the hash."""
+    types, parts = {field.name: field.dataType for field in df.schema}, []
+    for name in names:
+        column, data_type = named_column(name), types.get(name)
+        if data_type is None:
+            continue
+        parts.append(F.when(column.isNotNull(), F.lit(name)))  # xxhash64 skips nulls
+        if isinstance(data_type, LongType | DecimalType):  # large identifiers do not fit a double
+            parts.append(F.when(~column.between(-(2**53), 2**53), column.cast("string")))
+        if isinstance(data_type, NumericType):
+            column = column.cast("double")
+        parts.append(column if _is_hashable(data_type) else column.cast("string"))
+    return F.xxhash64(F.lit(0), *parts)
+
+
+def _is_hashable(data_type: DataType) -> bool:
+    return "map<" not in data_type.simpleString() and not is_variant(data_type)
+
+
+def row_hash(df: DataFrame, rounded: bool = False) -> Column:
+    """Hash all columns to 64 bits, except maps and variants, which Spark cannot hash.
+
+    With `rounded`, doubles are hashed as floats, because the last bits of Spark's sums vary from run to run.
+    """
+    parts = []
+    for field in df.schema:
+        if _is_hashable(field.dataType):
+            name = named_column(field.name)
+            parts.append(name.cast("float") if rounded and isinstance(field.dataType, DoubleType) else name)
+    return _hash(parts)
+
+
+def unit_hash(df: DataFrame, names: Iterable[str], salt: str = "") -> Column:
+    """Hash the named columns to a uniform number in [0, 1) that does not depend on their numeric types."""
+    kinds = {field.name: field.dataType for field in df.schema}
+    parts = [named_column(n).cast("double") if isinstance(kinds[n], NumericType) else named_column(n) for n in names]
+    return F.pmod(_hash([*parts, F.lit(salt)]), F.lit(1 << 30)) / F.lit(float(1 << 30))
+
+
+def _hash(parts: Sequence[Column]) -> Column:
+    """Hash columns together with their null flags, because xxhash64 alone skips nulls."""
+    return F.xxhash64(*(column for part in parts for column in (part, part.isNull())))

@@ -1,0 +1,116 @@
+"""Union of files whose schemas differ, matching columns by name and widening their types."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Sequence
+from typing import NamedTuple
+
+from pyspark.errors import PySparkException
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+from pyspark.sql.types import DataType, StructField, StructType
+
+from sparkdl.data.io.arrow import wider
+from sparkdl.data.spark.columns import named_column
+from sparkdl.data.spark.errors import SPARK_ERRORS, readable
+from sparkdl.errors import DataError
+from sparkdl.versions import from_arrow_type, to_arrow_schema
+
+__all__ = ["Inference", "SchemaGroup", "group_by_schema", "union_by_name"]
+
+log = logging.getLogger(__name__)
+
+MERGE_ERROR = "CANNOT_MERGE_SCHEMAS"  # Spark's error class for a column with different types in different files
+
+Inference = Callable[[Sequence[str]], StructType]  # infers the merged schema of a list of files
+
+
+class SchemaGroup(NamedTuple):
+    """Files that agree on the type of every column they share, and their merged schema."""
+
+    files: tuple[str, ...]
+    schema: StructType
+
+
+def group_by_schema(files: Sequence[str], infer: Inference) -> list[SchemaGroup]:
+    """Split files into groups whose schemas Spark can merge.
+
+    The list is bisected until merging succeeds. That takes few steps, because types change rarely and then stay
+    changed.
+
+    Raises:
+        DataError: If a file is corrupt.
+    """
+    try:
+        return [SchemaGroup(tuple(files), infer(files))]
+    except SPARK_ERRORS as e:
+        if MERGE_ERROR not in str(e) or len(files) < 2:
+            raise DataError(readable(e)) from e
+    middle, groups = len(files) // 2, dict[str, SchemaGroup]()
+    for group in (*group_by_schema(files[:middle], infer), *group_by_schema(files[middle:], infer)):
+        same = groups.get(group.schema.json(), SchemaGroup((), group.schema))
+        groups[group.schema.json()] = SchemaGroup(same.files + group.files, group.schema)
+    return list(groups.values())
+
+
+def union_by_name(
+    groups: Sequence[SchemaGroup], load: Callable[[SchemaGroup], DataFrame], wanted: Collection[str] | None = None
+) -> DataFrame:
+    """Load each group of files and union the results, casting columns to their widest type.
+
+    Raises:
+        DataError: If a `wanted` column (any column, if None) has incompatible types. Other such columns are dropped.
+    """
+    if len(groups) == 1:
+        return load(groups[0])
+    types: dict[str, DataType | None] = {}
+    for group in groups:
+        for field in group.schema:
+            known = types.get(field.name, field.dataType)
+            types[field.name] = None if known is None else _find_common_type(known, field.dataType)
+    for name in [name for name, data_type in types.items() if data_type is None]:
+        if wanted is None or name in wanted:
+            raise DataError(_describe_conflict(name, groups))
+        log.warning("Skipping column %r: %s", name, _describe_conflict(name, groups))
+        del types[name]
+    frames = [_conform(load(group), group.schema, types) for group in groups]
+    first, *others = frames
+    for frame in others:
+        first = first.unionByName(frame)
+    return first
+
+
+def _conform(df: DataFrame, schema: StructType, types: dict[str, DataType | None]) -> DataFrame:
+    """Cast columns to their common types and fill missing ones with nulls. Keep the partition columns."""
+    file_types = {field.name: field.dataType for field in schema}
+    columns = []
+    for name, data_type in types.items():
+        assert data_type is not None
+        if name not in file_types:
+            columns.append(F.lit(None).cast(data_type).alias(name))
+        else:
+            columns.append(
+                named_column(name) if file_types[name] == data_type else named_column(name).cast(data_type).alias(name)
+            )
+    return df.select(*columns, *(named_column(name) for name in df.columns if name not in file_types))
+
+
+def _find_common_type(a: DataType, b: DataType) -> DataType | None:
+    if a == b:
+        return a
+    try:
+        one, other = (to_arrow_schema(StructType([StructField("", k)])).field(0).type for k in (a, b))
+    except PySparkException:
+        return None
+    both = wider(one, other)
+    return None if both is None else from_arrow_type(both)
+
+
+def _describe_conflict(name: str, groups: Sequence[SchemaGroup]) -> str:
+    """Build the error message for a column with incompatible types, naming one file per type."""
+    examples = {
+        group.schema[name].dataType.simpleString(): group.files[0] for group in groups if name in group.schema.names
+    }
+    conflict = " and ".join(f"{data_type} in {file}" for data_type, file in examples.items())
+    return f"column {name!r} is {conflict}. Rewrite the files so that their types are compatible."

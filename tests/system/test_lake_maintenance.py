@@ -1,0 +1,95 @@
+"""Table maintenance is not new data, and rows that contradict the manifest are never trained on."""
+
+from hashlib import blake2b
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from sparkdl.config import from_dict
+from sparkdl.errors import DataError
+from sparkdl.lake import Registry, retrain
+from sparkdl.lake.partitions.dataset import LakeTable
+from sparkdl.lake.partitions.manifest import Manifest
+from tests.support.lakes import ROWS, TABLES, day
+
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("spark")]
+
+
+def make_rows(days=range(1, 6)):
+    return pa.concat_tables(day(number).append_column("day", [[number] * ROWS]) for number in days)
+
+
+def make_config(folder, **lake):
+    return from_dict(TABLES | {"lake": TABLES["lake"] | lake}, folder=str(folder))
+
+
+def write_fragmented_delta(path):
+    deltalake = pytest.importorskip("deltalake")
+    for start in (0, 1):
+        rows = make_rows().take(list(range(start, 5 * ROWS, 2)))
+        deltalake.write_deltalake(path, rows, mode="append", partition_by="day")
+    return deltalake.DeltaTable(path)
+
+
+@pytest.mark.versions
+def test_compaction_is_not_new_data_but_an_update_is(tmp_path):
+    table, config = write_fragmented_delta(tmp_path / "lake"), make_config(tmp_path, format="delta")
+    assert retrain(config, "4").record["rows"] == 3 * ROWS
+    assert table.optimize.compact()["numFilesRemoved"] == 10
+    table.update({"x": "x + 1"}, predicate="day = 2")
+    table.vacuum(0, dry_run=False, enforce_retention_duration=False)
+    record = retrain(config, "5", dry_run=True).record
+    assert (record["window"]["changed"], record["rows"]) == (1, 2 * ROWS)
+    assert record["checks"]["warnings"][0].startswith("partition 2 changed")
+
+
+def test_manifest_without_fingerprints_survives_compaction(spark, tmp_path):
+    table = write_fragmented_delta(tmp_path / "lake")
+    actions = pa.table(table.get_add_actions(flatten=True)).sort_by("path").to_pylist()
+
+    def format_1_entry(number):
+        files = [action for action in actions if action["partition.day"] == number]
+        text = "".join(f"{tmp_path}/lake/{f['path']} {f['size_bytes']} {f['modification_time']} \n" for f in files)
+        return [str(number), blake2b(text.encode(), digest_size=8).hexdigest(), 2, 0, "", ROWS, False]
+
+    header = {"kind": "delta", "type": "int", "since": None, "until": "4", "version": "1"}
+    old = Manifest.from_json(header | {"partitions": [format_1_entry(number) for number in (1, 2, 3)]})
+    table.optimize.compact([("day", "=", "1")])
+    table.delete("day = 2 AND x > 0")
+    with LakeTable(make_config(tmp_path, format="delta"), spark) as lake:
+        current = lake.manifest("3")
+        upgraded = lake.reconcile(current, old)
+    assert current.diff(old).changed == ("1", "2")
+    assert current.diff(upgraded).changed == ("2",)
+    assert [bool(partition.fingerprint) for partition in upgraded.partitions] == [True, False, True]
+
+
+def test_rewritten_parquet_with_wider_types_is_unchanged(spark, tmp_path):
+    def write(rows):
+        pq.write_to_dataset(rows, tmp_path / "lake", ["day"], existing_data_behavior="delete_matching")
+        return LakeTable(make_config(tmp_path), spark)
+
+    narrow = pa.table({"x": pa.array([1, 2], pa.int32()), "z": [1, 2**60], "y": ["a", "b"], "day": [1, 2]})
+    with write(narrow) as lake:
+        trained = lake.reconcile(lake.manifest("2"), lake.manifest("2"))
+    with write(pa.table(narrow.to_pydict() | {"z": [1, 2**60 + 1], "unused": [0, 0]})) as lake:
+        current = lake.manifest("2")
+        assert current.diff(lake.reconcile(current, trained)).changed == ("2",)
+
+
+def test_table_that_changes_after_listing_stops_the_run(spark, tmp_path, monkeypatch):
+    from pyspark.sql import functions as F
+
+    deleted = tmp_path / "deleted"
+    pq.write_table(make_rows(), tmp_path / "rows.parquet")
+    is_live = F.udf(lambda x, day: day != 3 or x > 0 or not deleted.exists(), "boolean")
+    spark.read.parquet(str(tmp_path / "rows.parquet")).where(is_live("x", "day")).createOrReplaceTempView("changing")
+    select_rows = LakeTable.rows
+    monkeypatch.setattr(LakeTable, "rows", lambda *args, **kwargs: deleted.touch() or select_rows(*args, **kwargs))
+    config = from_dict(
+        TABLES | {"lake": {"table": "changing", "partition": "day", "type": "int"}}, folder=str(tmp_path)
+    )
+    with pytest.raises(DataError, match=f"rows from partition 3, but the lake's manifest lists {ROWS}"):
+        retrain(config, "3")
+    assert Registry.at(config.registry.path, "blobs").versions() == []
