@@ -1,7 +1,7 @@
 """Write the input columns with a `prediction` column and, for classifiers, a `probability` column.
 
   sparkdl predict model new.csv predictions.csv
-  sparkdl predict --registry REGISTRY --name NAME --as-of PARTITION [--lake PATH] OUT
+  sparkdl predict --registry REGISTRY --name NAME --as-of PARTITION [--lake PATH] [--lake-option KEY=VALUE] OUT
 
 The second form scores one lake partition with the production model and replaces that partition in OUT.
 """
@@ -68,6 +68,7 @@ def _add_registry_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--name", required=True, help="model name (registry.name in the configuration)")
     parser.add_argument("--as-of", required=True, metavar="PARTITION", help="partition to score")
     parser.add_argument("--lake", metavar="PATH", help="lake to read (default: the one used in training)")
+    add_mapping_option(parser, "--lake-option", "lake reader option, such as a storage credential")
     parser.add_argument("out", help="partitioned output folder")
     parser.add_argument("--output-format", default="parquet", choices=("parquet", "delta"), help="default: parquet")
 
@@ -106,7 +107,14 @@ def _score_partition(args: argparse.Namespace) -> str:
     spark = session("sparkdl predict", args.master)
     model = ServedModel(Registry.at(args.registry, args.name), args.int8, args.skip_invalid)
     version, rows = score_partition(
-        model, args.as_of, args.out, lake=args.lake, spark=spark, form=args.output_format, options=args.output_option
+        model,
+        args.as_of,
+        args.out,
+        lake=args.lake,
+        lake_options=args.lake_option,
+        spark=spark,
+        form=args.output_format,
+        options=args.output_option,
     )
     if rows is None:
         return f"{args.out} already has predictions for {args.as_of} from version {version}. Nothing was written."

@@ -18,8 +18,8 @@ from sparkdl.cli.command import add_config_options, add_master_option, create_pa
 from sparkdl.config import Config, load
 from sparkdl.credentials import redact_text
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.lake import Night, Registry, retrain, retrain_range
-from sparkdl.lake.registry.run_records import NightRecord, all_records
+from sparkdl.lake import Registry, RetrainResult, retrain, retrain_range
+from sparkdl.lake.registry.run_records import RunRecord, all_records
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.filesystems import is_remote
 from sparkdl.storage.records import write_json
@@ -58,7 +58,7 @@ def run(args: argparse.Namespace) -> int:
     if args.as_of is not None:
         try:
             result = retrain(
-                config, args.as_of, spark=spark, dry_run=args.dry_run, force=args.force, anew=args.from_scratch
+                config, args.as_of, spark=spark, dry_run=args.dry_run, force=args.force, from_scratch=args.from_scratch
             )
         except BaseException:
             _write_record(_find_record(config, started), args.json)
@@ -72,7 +72,7 @@ def run(args: argparse.Namespace) -> int:
     return code
 
 
-def _find_record(config: Config, since: str) -> NightRecord | None:
+def _find_record(config: Config, since: str) -> RunRecord | None:
     """Return the latest run record in the registry if that run started at or after `since`."""
     if config.registry is None:
         return None
@@ -82,12 +82,12 @@ def _find_record(config: Config, since: str) -> NightRecord | None:
     return None
 
 
-def _write_record(record: NightRecord | None, path: str | None) -> None:
+def _write_record(record: RunRecord | None, path: str | None) -> None:
     if record is not None and path is not None:  # schedulers read a plain path from the driver's disk
         write_json(files_at(path) if is_remote(path) else LocalFiles(), path, record)
 
 
-def _report(result: Night | DataError, json_path: str | None) -> int:
+def _report(result: RetrainResult | DataError, json_path: str | None) -> int:
     """Print the result of one run, write its record if requested, and return its exit code."""
     if isinstance(result, DataError):
         print(f"error: {redact_text(str(result))}", file=sys.stderr)

@@ -51,7 +51,7 @@ def run(args: argparse.Namespace) -> int:
     spark = None if config.training.master else session("sparkdl train", args.master)
     if args.verbose:
         print(job.format_config(config))
-    outcome = job.train(config, spark, on_start=lambda task: print(job.format_network(task, args.verbose)))
+    outcome = job.train(config, spark, on_start=lambda task: print(job.format_network(task, args.verbose), flush=True))
     if outcome.model.profile is not None:
         print(outcome.model.profile.table())
     print(outcome.report())
@@ -70,5 +70,6 @@ def _configure_from_data(args: argparse.Namespace) -> Config:
     inferred = infer_config(args, spark, draft.data)
     config = load(None, args.set, args.allow_code, defaults=inferred.to_dict())
     task = "classification" if config.loss.target == "classes" else "regression"
-    print(f"task: {task} of {config.data.spec.label!r} from {len(config.data.spec.features)} feature column(s)")
+    spec = config.data.spec
+    print(f"task: {task} of {spec.label!r} from {len(spec.features)} feature column(s)", flush=True)
     return config
