@@ -19,14 +19,14 @@ find_python() { # VERSION: print an interpreter from the PATH or pyenv, or else 
 }
 
 run_environment() { # NAME [PYTEST ARGUMENT...]
-  local name=$1 version constraints spark excluded python
+  local name=$1 version constraints extras=iceberg,image,onnx,plot python
   shift
-  if [ "$name" = oldest ]; then # training over Spark Connect needs Spark 4
-    version=${OLDEST_PYTHON:-3.10} spark=pyspark excluded='/test_connect\.py$'
+  if [ "$name" = oldest ]; then
+    version=${OLDEST_PYTHON:-3.10}
     constraints=$(cat scripts/oldest-constraints.txt)
   else
-    version=${NEWEST_PYTHON:-3.14} spark='pyspark[connect]' excluded='^$'
-    constraints=$(grep -vE '^(pyspark|py4j)==' constraints.txt)
+    version=${NEWEST_PYTHON:-3.14} extras=$extras,delta # the lowest allowed deltalake needs Python 3.11
+    constraints=$(grep -vE '^(pyspark|py4j|deltalake)==' constraints.txt; grep ^deltalake scripts/oldest-constraints.txt)
   fi
   local venv=$PWD/.venv-$name-$version
   if ! "$venv/bin/python" -m pip --version >/dev/null 2>&1; then
@@ -35,14 +35,14 @@ run_environment() { # NAME [PYTEST ARGUMENT...]
   fi
   echo "$constraints" >"$venv/constraints.txt"
   DIST_EXTRA_CONFIG=$PWD/scripts/wheels.cfg "$venv/bin/python" -m pip install -qq --no-compile --upgrade \
-    --disable-pip-version-check --prefer-binary -c "$venv/constraints.txt" -e '.[delta,iceberg,image,onnx,plot]' \
-    "$spark" obstore pyiceberg-core flask flask-cors hypothesis 'moto[s3]' onnxruntime pytest pytest-timeout scipy
+    --disable-pip-version-check --prefer-binary -c "$venv/constraints.txt" -e ".[$extras]" \
+    pyspark obstore pyiceberg-core flask flask-cors hypothesis 'moto[s3]' onnxruntime pytest pytest-timeout scipy
   "$venv/bin/python" -c 'import platform, pyspark; print("Python", platform.python_version(), "Spark", pyspark.__version__)'
   # Old PySpark leaves sockets to the garbage collector, and calls deprecated functions of its own dependencies.
   # shellcheck disable=SC2046
   PATH=$venv/bin:$PATH PYTHONDONTWRITEBYTECODE='' "$venv/bin/python" -m pytest -q -m versions -o cache_dir="$venv/pytest" \
     -W ignore::pytest.PytestUnraisableExceptionWarning -W 'ignore:distutils Version' -W 'ignore:The distutils' \
-    $(grep -rl --include='test_*.py' 'mark\.versions' tests | grep -v "$excluded" | sort) "$@"
+    $(grep -rl --include='test_*.py' 'mark\.versions' tests | sort) "$@"
 }
 
 pids=''

@@ -151,14 +151,14 @@ def to_arrow(df: DataFrame) -> pa.Table:
 def create_dataframe(spark: SparkSession, table: pa.Table, schema: StructType | None = None) -> DataFrame:
     """Create a DataFrame from an Arrow table. By default, timestamps without a zone become TIMESTAMP_NTZ."""
     schema = from_arrow_schema(table.schema) if schema is None else schema
+    if not table.num_rows:
+        return spark.createDataFrame([], schema)
     table = table.rename_columns(schema.names).cast(to_arrow_schema(schema))
     if not _is_spark_3():
         return spark.createDataFrame(table, schema)
     from pyspark.sql import DataFrame
     from pyspark.sql.pandas.serializers import ArrowStreamSerializer
 
-    if not table.num_rows:
-        return spark.createDataFrame([], schema)
     # Spark 3.5 only takes pandas, which confuses null with NaN and rounds large integers. Use the Arrow path beneath.
     session: Any = spark
     jvm, batches = session._jvm, table.to_batches(max_chunksize=10_000)

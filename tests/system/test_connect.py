@@ -15,7 +15,7 @@ from sparkdl.strategies import STRATEGIES
 from tests.support import connect_client
 from tests.support.spark_processes import environment
 
-pytestmark = [pytest.mark.long, pytest.mark.versions]
+pytestmark = pytest.mark.long
 
 ROWS = 359  # of the test set
 

@@ -216,7 +216,14 @@ def shard_of_a_released_executor_is_rebuilt_where_its_rank_runs(driver: Driver) 
         ):
             raise ValueError("this rank reads the disk of another executor")
 
-    assert_matches_fixed_workers(train(driver.df, require_local_shard, callbacks=[Once(0, driver.release_executor)]))
+    def release_and_crowd() -> None:
+        """Rebuild the lost shard on the remaining executor, before the replacement has started."""
+        driver.release_executor()
+        for rdd in dict(driver.context._jsc.getPersistentRDDs()).values():
+            rdd.count()
+
+    assert_matches_fixed_workers(train(driver.df, require_local_shard, callbacks=[Once(0, release_and_crowd)]))
+    assert "restart" not in driver.log.getvalue()
 
 
 @scenario
@@ -233,6 +240,7 @@ def run_scenario(name: str, master: str, folder: Path) -> None:
     driver.log.truncate(driver.log.seek(0))
     try:
         SCENARIOS[name](driver)
+        assert "cannot locate" not in driver.log.getvalue()
     except BaseException as error:  # pytest's and Py4J's exceptions cannot be pickled
         raise AssertionError(f"{error}\n{driver.log.getvalue()}") from error
 
@@ -272,6 +280,8 @@ def run_on_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callabl
         yield run
 
 
-@pytest.mark.parametrize("name", SCENARIOS)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.versions] * name.startswith("auto")) for name in SCENARIOS]
+)
 def test_dynamic_allocation(run_on_cluster: Callable[[str], None], name: str) -> None:
     run_on_cluster(name)

@@ -86,10 +86,10 @@ for name in {[".".join(path.parts) for path in paths]}:
     try:
         __import__(name)
     except ImportError as error:
-        if not any(extra in str(error).lower() for extra in ("mlflow", "optuna", "tensorboard")):
+        if not any(extra in str(error).lower() for extra in ("mlflow", "optuna", "tensorboard", "deltalake")):
             raise
 """
-    assert run_python(code) == ""
+    assert not (stderr := run_python(code)), stderr
 
 
 @pytest.mark.versions

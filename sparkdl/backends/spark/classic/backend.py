@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import functools
+import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from typing import Any, TypeVar
 
 from pyspark import RDD
@@ -20,12 +20,14 @@ from sparkdl.backends.spark.classic.jobs import Jobs
 from sparkdl.backends.spark.classic.peers import SparkPeers
 from sparkdl.backends.spark.peers import RankTask, fingerprint
 from sparkdl.data import Handle
-from sparkdl.data.spark.errors import SPARK_ENDED
+from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS, readable
 from sparkdl.data.spark.handles import HandleRdd
 from sparkdl.data.spark.materialize import SparkShards
 from sparkdl.data.spark.session import count_slots
 
 __all__ = ["SparkBackend", "tree_sum"]
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -85,11 +87,8 @@ class SparkBackend(AnySparkBackend):
         """
         assert isinstance(shards, SparkShards)
         assert isinstance(shards.kept, HandleRdd)
-        rdd, writes_shards = shards.kept.rdd, False
-        if not self._context._jsc.sc().isLocal():
-            if None in self._locate(rdd):  # an idle executor was released
-                self.heal(shards, missing=False)
-            writes_shards = self._missed_shard or self._is_crowded(rdd)
+        rdd, local = shards.kept.rdd, self._context._jsc.sc().isLocal()
+        writes_shards = not local and (self._needs_rewrite(shards, rdd) or self._missed_shard)
         if writes_shards:
             shards.kept.renew()
         barrier = not is_dynamic(self._context.getConf().get)
@@ -98,22 +97,28 @@ class SparkBackend(AnySparkBackend):
 
     def _locate(self, rdd: RDD[Handle]) -> Counter[str | None]:
         """Count the cached shard handles by executor id, with None for lost handles."""
-        jvm: Any = self._context._jvm
-        with suppress(*SPARK_ENDED):  # internal API; without it, a misplaced shard only costs a restart
-            master, block_id = (
-                self._context._jsc.sc().env().blockManager().master(),
-                jvm.org.apache.spark.storage.RDDBlockId,
-            )
-            locations = (master.getLocations(block_id(rdd.id(), i)) for i in range(rdd.getNumPartitions()))
-            return Counter(None if copies.isEmpty() else copies.head().executorId() for copies in locations)
-        return Counter()
+        context: Any = self._context
+        storage, rdd_id = context._jvm.org.apache.spark.storage, rdd.id()
+        blocks = context._gateway.new_array(storage.BlockId, rdd.getNumPartitions())
+        for index in range(len(blocks)):
+            blocks[index] = storage.RDDBlockId(rdd_id, index)
+        # Through the companion object, because Py4J cannot reflect on SparkEnv without an unshaded protobuf.
+        manager = getattr(getattr(storage, "BlockManager$"), "MODULE$")
+        locations = manager.blockIdsToLocations(blocks, context._jsc.sc().env(), None)  # "executor_HOST_ID"
+        copies = (locations.apply(block) for block in blocks)
+        return Counter(None if each.isEmpty() else each.head().rpartition("_")[2] for each in copies)
 
-    def _is_crowded(self, rdd: RDD[Handle]) -> bool:
-        """Return whether an executor holds more shards than it has slots, as happens when it started first."""
-        with suppress(*SPARK_ENDED):
-            store, counts = self._context._jsc.sc().statusStore(), self._locate(rdd)
+    def _needs_rewrite(self, shards: Shards, rdd: RDD[Handle]) -> bool:
+        """Rebuild lost shards, then return whether an executor holds more shards than it has slots."""
+        try:
+            if None in (counts := self._locate(rdd)):  # an idle executor was released
+                self.heal(shards, missing=False)
+                counts = self._locate(rdd)
+            store = self._context._jsc.sc().statusStore()
             return any(name is None or count > store.executorSummary(name).maxTasks() for name, count in counts.items())
-        return False
+        except SPARK_ERRORS as error:  # these are internal APIs, which a vendor's Spark may change
+            log.warning("cannot locate the data shards, so each worker rewrites its own: %s", readable(error))
+            return True
 
 
 def tree_sum(values: RDD[T], plus: Callable[[T, T], T], depth: int) -> T:
