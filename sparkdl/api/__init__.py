@@ -1,7 +1,23 @@
-"""Training and scoring as users call them."""
+"""The main entry points: train, load and apply models."""
 
-from sparkdl.api.model import TrainedModel, load
-from sparkdl.api.training.fit import fit
-from sparkdl.api.training.resume import CheckpointPlan
+from typing import TYPE_CHECKING
+
+from sparkdl.lazy import on_first_use
+
+if TYPE_CHECKING:
+    from sparkdl.api.model import TrainedModel, load
+    from sparkdl.api.training.fit import fit
+    from sparkdl.api.training.resume import CheckpointPlan
 
 __all__ = ["CheckpointPlan", "TrainedModel", "fit", "load"]
+
+# Imported lazily, so that a process that only scores does not import the distributed training code.
+__getattr__ = on_first_use(
+    __name__,
+    {
+        "CheckpointPlan": "sparkdl.api.training.resume",
+        "TrainedModel": "sparkdl.api.model",
+        "fit": "sparkdl.api.training.fit",
+        "load": "sparkdl.api.model",
+    },
+)

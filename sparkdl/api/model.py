@@ -1,51 +1,71 @@
-"""A trained model: weights, and all that is needed to score data like those it was trained on."""
+"""The trained model and its methods for prediction, evaluation and export."""
 
 from __future__ import annotations
 
-import functools
 import json
 import logging
-from collections.abc import Mapping
+import os
+from collections import Counter
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
-from pyspark.sql import DataFrame
 
-from sparkdl._typing import Array
-from sparkdl.api._filesystem import files_at
-from sparkdl.api.inference.scoring import Outputs, Scorer, transform
-from sparkdl.api.inference.udf import sql_function
-from sparkdl.api.inspection.calibration import Calibration, calibration_of
-from sparkdl.api.inspection.evaluate import figures, over_rows
-from sparkdl.api.inspection.importance import Importance, permutation_importance
-from sparkdl.api.inspection.report import ModelReport, report_of
-from sparkdl.api.sources import arrow_rows
+from sparkdl._typing import Array, Label
+from sparkdl.api._filesystem import files_at, locate
+from sparkdl.api.inference.inputs import read_features
+from sparkdl.api.inference.scoring import Outputs, Scorer
+from sparkdl.api.sources import is_spark_frame
 from sparkdl.data import DataInfo, Preprocess, TableEncoder
 from sparkdl.data.tabular.columns import record_type
 from sparkdl.errors import DataError, InvalidValueError, ModelFormatError
-from sparkdl.inputs import Inputs
-from sparkdl.nn import Model, summary
+from sparkdl.fields import check_choice
+from sparkdl.nn import Layer, Loss, Model, summary
 from sparkdl.nn.summary import Text
 from sparkdl.nn.transforms.quantize import quantized
-from sparkdl.train import History, Metric, MetricSet, Profile
+from sparkdl.train import History, Metric, Profile
 from sparkdl.train.checkpoint.model_io import ModelState, load_model, model_files, save_model
+
+# Methods import Spark, ONNX and the distributed backends on first use: loading and predicting need none of them.
+if TYPE_CHECKING:
+    from pyspark.sql import Column, DataFrame
+
+    from sparkdl.api.inference.inputs import Dataset, Features
+    from sparkdl.api.inspection.calibration import Calibration
+    from sparkdl.api.inspection.importance import Importance
+    from sparkdl.api.inspection.report import ModelReport
 
 __all__ = ["TrainedModel", "described", "load"]
 
 log = logging.getLogger(__name__)
 
-SHOWN = ("loss", "accuracy", "mse", "val_loss", "val_accuracy", "val_mse")  # figures of the last epoch
+REPR_METRICS = ("loss", "accuracy", "mse", "val_loss", "val_accuracy", "val_mse")
 
 
 @dataclass(frozen=True, eq=False, repr=False)
 class TrainedModel:
-    """What `fit` returns and `load` reads.
+    """A trained network together with its preprocessing. Returned by `fit` and `load`.
 
-    params: the flat vector of model.layout. data: columns, shapes, labels and scaling of the training data.
-    history: one record an epoch. stop_reason: why training ended before its last epoch, None if it did not.
-    profile: where the time went, when asked for. updates: how many of the weights the fit made: none where a checkpoint
-    had all behind it, and none by a model that was loaded. record: what the live page has shown of the fit.
+    Attributes:
+        model: The network, loss and input shape.
+        params: Flat parameter vector, arranged as `model.layout` describes.
+        data: Columns, shapes, class labels and preprocessing learned from the training data.
+        metrics: Metrics that `evaluate` computes in addition to the loss.
+        history: Training and validation metrics for each epoch.
+        stop_reason: Why training stopped early, or None if it ran all epochs.
+        profile: Time spent in each training phase, if profiling was enabled.
+        updates: Optimizer steps made by this fit. 0 after `load`, or after resuming a finished run.
+        record: Dashboard data of the fit, used by `report`.
+
+    Example:
+        >>> import pandas as pd
+        >>> import sparkdl
+        >>> rows = pd.DataFrame({"x": [-1.0, 1.0] * 50, "side": ["left", "right"] * 50})
+        >>> model = sparkdl.fit(rows, "mlp", sparkdl.DataSpec(("x",), "side"), workers=1)
+        >>> model.save("side-model")
+        >>> sparkdl.load("side-model").predict_labels({"x": [-1.0, 1.0]}).tolist()
+        ['left', 'right']
     """
 
     model: Model
@@ -58,188 +78,332 @@ class TrainedModel:
     updates: int = 0
     record: Mapping[str, Any] | None = None
 
-    def predict(self, x: Any) -> Array:
-        """Rows -> predictions (N, ...): class probabilities in the order of `classes`, or values.
+    def predict(self, x: Features) -> Array:
+        """Predict class probabilities or regression values in this process, without Spark.
 
-        x: a pyarrow Table or pandas DataFrame with the feature columns, or what the only one holds, (N, *shape).
-        `labels` gives the most likely classes.
+        Args:
+            x: Rows with the feature columns: a pandas DataFrame, a pyarrow Table, a file or folder path, a dict of
+                columns, or a list of dicts. Models trained on numeric arrays also take an array of shape
+                (N, *sample_shape), or (N, D) with flattened samples.
+
+        Returns:
+            An array with one row per input row. Probabilities are in the order of `classes`. Skipped rows are NaN.
+
+        Raises:
+            DataError: If a column is missing, a type or shape is wrong, or a row is invalid (see `tolerant`).
         """
-        if not isinstance(x, np.ndarray | list | tuple):
-            return self._scorer.predict(arrow_rows(x, self.data.scoring_spec.read_columns))
-        if isinstance(self.data.shape, Inputs):
-            names = ", ".join(self.data.spec.features)
-            raise DataError(f"This model takes a table: a pyarrow Table or pandas DataFrame with {names}.")
-        rows = np.asarray(x).reshape(len(x), *self.data.shape)
-        return self.model.predict(self.params, self.data.preprocess(rows))
+        rows = read_features(x, self.data)
+        return self._scorer.predict_array(rows) if isinstance(rows, np.ndarray) else self._scorer.predict(rows)
 
-    def labels(self, x: Any) -> Array:
-        """Rows, as for `predict` -> the most likely class of each (N,), as the training data have it.
+    def predict_labels(self, x: Features) -> Array:
+        """Predict the most likely class of each row.
 
-        None for a row that cannot be used. Errors: DataError for a regression, which has no classes.
+        Args:
+            x: Input rows in any form that `predict` accepts.
+
+        Returns:
+            Labels of shape (N,), with the type they had in training. Skipped rows are None.
+
+        Raises:
+            DataError: If the model is not a single-label classifier, or the input is invalid.
         """
-        if not self.classes:
-            raise DataError("This model predicts values, not classes. Call predict.")
-        probabilities = self.predict(x)
-        found: Array = np.array(self.classes)[probabilities.argmax(axis=-1)]
-        unknown = np.isnan(probabilities).any(axis=-1)
-        if unknown.any():
-            found = found.astype(object)
-            found[unknown] = None
-        return found
+        if not self._scorer.classes:
+            raise DataError("predict_labels requires a classifier; this model predicts values. Call predict instead.")
+        return self._scorer.decode_labels(self.predict(x))
 
     def __repr__(self) -> str:
-        """What it is, in a line."""
         last = {k: v for k, v in (self.history[-1] if len(self.history) else {}).items() if isinstance(v, float)}
-        figures = ", ".join(f"{name} {value:.4g}" for name, value in last.items() if name in SHOWN)
+        metrics = "".join(f", {name} {value:.4g}" for name, value in last.items() if name in REPR_METRICS)
         kind = f"{len(self.classes)} classes" if self.classes else "values"
-        return f"<TrainedModel of {kind}: {self.model.layout.count:,} parameters{figures and f', {figures}'}>"
+        return f"<TrainedModel of {kind}: {self.model.layout.count:,} parameters{metrics}>"
 
     @property
-    def classes(self) -> tuple[Any, ...]:
-        """The labels, in the order of their probabilities; () for a regression."""
+    def classes(self) -> tuple[Label, ...]:
+        """Class labels in the order of the predicted probabilities. Empty for regression and sigmoid outputs."""
         return () if self.data.labels is None else self.data.labels.classes
 
     def transform(
-        self, df: DataFrame, prediction: str = "prediction", probability: str = "probability", raw: str = ""
+        self,
+        df: DataFrame,
+        prediction: str = "prediction",
+        probability: str = "probability",
+        raw: str = "",
+        *,
+        unseen: str = "",
+        output_types: Literal["ml", "plain"] = "ml",
     ) -> DataFrame:
-        """df with the columns `prediction` (the label or value) and, for classes, `probability` and `raw`.
+        """Add prediction columns to a Spark DataFrame. An output with an empty name is omitted.
 
-        Types are those of Spark ML: numbers are doubles, probabilities and raw predictions (before softmax) vectors.
-        A column with an empty name is left out. A row whose features cannot be used gets nulls where the model was
-        trained with handle_invalid "skip", or is `tolerant`. df may be a stream.
-        Errors: DataError for columns that are missing, of another type, or named as the new ones.
+        Args:
+            df: Batch or streaming DataFrame with the feature columns. Names follow `spark.sql.caseSensitive`.
+            prediction: Name of the column for the predicted label or regression value.
+            probability: Name of the column for the probabilities, in the order of `classes`. Classification only.
+            raw: Name of the column for the centered logits. Classification only.
+            unseen: Name of a column that lists each row's features with a category outside the training vocabulary.
+            output_types: "ml" gives doubles and vectors, as Spark ML's evaluators require. "plain" gives labels in
+                their training type and `array<double>`.
+
+        Returns:
+            `df` with the new columns, which are null for skipped rows (see `tolerant`).
+
+        Raises:
+            DataError: If a feature is missing, has the wrong type or is encoded differently than in training, or an
+                output column already exists.
         """
-        if not isinstance(df, DataFrame):
+        check_choice("transform", "output_types", output_types, ("ml", "plain"))
+        if not is_spark_frame(df):
             raise DataError(
                 "transform takes a Spark DataFrame; got a "
                 f"{type(df).__module__.partition('.')[0]}.{type(df).__name__}. Call predict for rows outside Spark."
             )
-        return transform(df, replace(self._scorer, outputs=Outputs(prediction, probability, raw)))
+        from sparkdl.api.inference.spark import transform
 
-    def predict_udf(self, *outputs: str) -> Any:
-        """The model as a function of columns, for SQL and for DataFrames, in the active Spark session.
+        outputs = Outputs(prediction, probability, raw, unseen=unseen, plain_types=output_types == "plain")
+        return transform(df, replace(self._scorer, outputs=outputs))
+
+    def predict_udf(self, *outputs: str) -> Callable[..., Column]:
+        """Create a UDF for SQL and DataFrame expressions in the active Spark session.
+
+        The UDF takes the features in training order, or one struct that contains them by name::
 
             spark.udf.register("income", model.predict_udf())
-            spark.sql("SELECT id, income(age, education, hours) AS income FROM people")
+            spark.sql("SELECT id, income(age, education), income(struct(*)) FROM people")
 
-        It takes the features in their order, or one struct that has them by name, as `income(struct(*))`. outputs:
-        "prediction" (without any), "probability" or "raw", the latter two as arrays; of several, a struct of them.
-        Errors: DataError for columns that do not fit, when the query runs.
+        Args:
+            *outputs: Any of "prediction" (the default), "probability", "raw" and "unseen". See `transform`.
+
+        Returns:
+            A UDF that gives the requested output, or a struct of several. Probabilities and logits are arrays.
+
+        Raises:
+            ConfigError: If no session is active or the model has no such output.
         """
-        return sql_function(self._scorer, outputs or ("prediction",))
+        from sparkdl.api.inference.udf import create_sql_function
+
+        return create_sql_function(self._scorer, outputs or ("prediction",))
+
+    def measure_unseen(self, data: Dataset) -> dict[str, float]:
+        """Measure how often categories fall outside the training vocabulary. This does not run the network.
+
+        Args:
+            data: A Spark or pandas DataFrame, a pyarrow Table or a path. Labels are not required.
+
+        Returns:
+            For each categorical feature that is not hashed, the fraction of rows with an unseen value.
+        """
+        scorer = replace(self.tolerant()._scorer, outputs=Outputs("", "", unseen="__sparkdl_unseen"))
+        if not (names := scorer.vocabulary_slices):
+            return {}
+        if is_spark_frame(data):
+            from sparkdl.api.inference.spark import count_unseen
+
+            counts, rows = count_unseen(data, scorer)
+        else:
+            totals, rows = Counter[str](), 0
+            for scored in scorer.score_batches(read_features(data, self.data)):
+                totals.update(scored.field("unseen").flatten().to_pylist())
+                rows += len(scored)
+            counts = [totals[name] for name in names]
+        return {name: count / max(rows, 1) for name, count in zip(names, counts, strict=True)}
 
     def tolerant(self) -> TrainedModel:
-        """The model as if trained with handle_invalid "skip": rows that it cannot use get nulls, and raise no error."""
+        """Return a copy that gives invalid rows a missing prediction instead of raising DataError."""
         return replace(self, data=replace(self.data, spec=replace(self.data.spec, handle_invalid="skip")))
 
     def quantized(self) -> TrainedModel:
-        """The model with int8 weights: for predictions, from a quarter of the memory and faster.
+        """Quantize large weight matrices to int8, for faster inference in a quarter of the memory.
 
-            small = model.quantized()
-            small.evaluate(test)  # beside model.evaluate(test), what it costs
+        This applies to dense and attention matrices with at least 64 rows and columns. Weights get one scale per
+        output, and activations are quantized per row. Compare `evaluate` before and after to see the effect on quality.
 
-        Matrices of dense layers and attention with 64 rows and columns or more become int8, with a scale for each
-        output; what they are multiplied with is rounded row by row. Everything else stays as it is. `save` writes it
-        so; it cannot be trained further.
+        Returns:
+            A new model that can predict and be saved, but cannot be trained further.
         """
         model, params = quantized(self.model, self.params)
         if not model.constants:
-            log.warning("int8 changes nothing: the model has no dense layer or attention that is large enough to gain.")
+            log.warning("int8 quantization has no effect: the model has no weight matrix of at least 64 x 64.")
         return replace(self, model=model, params=params)
 
-    def evaluate(self, data: Any, workers: int = 0) -> dict[str, Any]:
-        """Loss and metrics over labelled data (a DataFrame, a pyarrow Table or a path), each row counting once."""
-        chosen = MetricSet(self.model.loss, self.metrics, self.model.out_shape)
-        return chosen.results(over_rows(self._scorer, data, functools.partial(figures, chosen), chosen.size, workers))
+    def evaluate(self, data: Dataset, workers: int = 0) -> dict[str, Any]:
+        """Compute the loss and the model's metrics on labelled data.
+
+        Args:
+            data: A Spark or pandas DataFrame, a pyarrow Table or a path.
+            workers: Number of parallel workers. 0 uses all task slots or cores.
+
+        Returns:
+            Values by metric name. Rows whose label is not in `classes` have no defined loss: they are excluded with a
+            warning and counted under "unseen_label_rows".
+
+        Raises:
+            DataError: If the data is invalid or none of its labels is in `classes`.
+        """
+        from sparkdl.api.inspection.evaluate import evaluate
+
+        return evaluate(self._scorer, data, self.metrics, workers)
 
     def importance(
         self,
-        data: Any,
+        data: Dataset,
         *,
-        metric: Metric | None = None,
+        metric: Metric | str | Mapping[str, Any] | None = None,
         repeats: int = 5,
         rows: int = 20_000,
         seed: int = 0,
         workers: int = 0,
     ) -> Importance:
-        """How much worse the predictions get when a column's values change places among the rows, for each column.
+        """Compute permutation feature importance: how much a metric worsens when one column is shuffled.
 
-        data: labelled rows, as for `evaluate`, of which about `rows` are drawn. metric: log loss for classes and the
-        mean squared error for values if None. repeats: for the spread. Columns that tell the same share what they tell:
-        each of them may look unimportant. Prints as a table; `plot` draws it. (Breiman 2001.)
+        Strongly correlated features can substitute for each other, so each may look unimportant (Breiman 2001).
+
+        Args:
+            data: Labelled rows, as for `evaluate`.
+            metric: A metric, its name such as "mae", or a dict with "name" and its arguments. Defaults to log loss for
+                classification and mean squared error for regression.
+            repeats: Number of shuffles per column.
+            rows: Approximate number of rows to sample.
+            seed: Seed for the shuffles.
+            workers: Number of parallel workers. 0 uses all task slots or cores.
+
+        Returns:
+            The importance of each feature, which can be printed or plotted.
+
+        Raises:
+            ConfigError: If an argument is invalid or the samples are multidimensional, such as images.
         """
+        from sparkdl.api.inspection.importance import permutation_importance
+
         return permutation_importance(self._scorer, data, metric, repeats, rows, seed, workers)
 
-    def calibration(self, data: Any, workers: int = 0) -> Calibration:
-        """For two classes: predicted against observed shares, and precision and recall by threshold, in one pass.
+    def calibration(self, data: Dataset, workers: int = 0) -> Calibration:
+        """Compute a binary classifier's calibration curve and its precision and recall by threshold.
 
-        data: labelled rows, as for `evaluate`. Prints as two tables; `plot` draws them.
+        Args:
+            data: Labelled rows, as for `evaluate`.
+            workers: Number of parallel workers. 0 uses all task slots or cores.
+
+        Returns:
+            Both results in one object, which can be printed or plotted.
+
+        Raises:
+            ConfigError: If the model is not a binary classifier.
         """
-        return calibration_of(self._scorer, data, workers)
+        from sparkdl.api.inspection.calibration import compute_calibration
 
-    def report(self, data: Any = None) -> ModelReport:
-        """A page about this model that needs nothing else: how it was trained and, with data, how it does.
+        return compute_calibration(self._scorer, data, workers)
 
-        data: labelled rows, as for `evaluate`, of which at most 20,000 are drawn: what the model confuses, how sure it
-        is, its worst mistakes, and which columns it goes by. In a notebook the report shows itself; `save` writes it.
-        Errors: DataError.
+    def report(self, data: Dataset | None = None) -> ModelReport:
+        """Build a self-contained HTML report of the model and its training.
+
+        Args:
+            data: Optional labelled rows. A sample of up to 20,000 adds a confusion matrix, calibration, the worst
+                predictions and feature importance.
+
+        Returns:
+            A report that displays in a notebook and has a `save` method.
+
+        Raises:
+            DataError: If `data` has no valid rows.
         """
+        from sparkdl.api.inspection.report import report_of
+
         return report_of(self._scorer, self.history, self.record, data)
 
-    def save(self, path: str, overwrite: bool = False) -> None:
-        """Write the model's folder: to a disk, or to any store that the active Spark session reaches."""
+    def save(self, path: str | os.PathLike[str], overwrite: bool = False) -> None:
+        """Save the model as a folder that `sparkdl.load` can read.
+
+        Args:
+            path: Local path or URL, such as `s3://bucket/model`.
+            overwrite: Replace an existing model, once the new one is completely written.
+
+        Raises:
+            ConfigError: If the path exists and `overwrite` is false.
+        """
+        path = os.fspath(path)
         save_model(files_at(path), path, self._state, overwrite)
 
     def files(self) -> dict[str, bytes]:
-        """The files that `save` writes, by name."""
+        """Return the contents of the files that `save` writes, by file name."""
         return model_files(self._state)
 
     @property
     def _state(self) -> ModelState:
         return ModelState(self.model, self.params, self.data.to_json(), self.metrics, self.history)
 
-    def save_onnx(self, path: str) -> None:
-        """Write the model as an ONNX file, for runtimes other than this one, and what it takes beside it, as PATH.json.
+    def save_onnx(
+        self, path: str | os.PathLike[str], *, input_dtype: Literal["auto", "float32", "float64"] = "auto"
+    ) -> None:
+        """Export the model and its preprocessing to ONNX. Requires the `onnx` extra.
 
-        Each feature is an input of its own, (N, 1) for a column of numbers: float32 as the data have them, NaN where
-        there is none. Of categories it is the index of a value (int64), which PATH.json lists; of times the sine and
-        cosine of each part. The output is what `predict` gives. Needs the extra `onnx`.
-        Errors: ValueError for layers, losses and columns that ONNX has no words for.
+        Each feature is a separate input. Numbers have shape (N, 1), with NaN for missing values. Categories are int64
+        indices, and times are sine and cosine pairs. The output matches `predict`.
+
+        Args:
+            path: File to write. A second file, `<path>.json`, gives each input's dtype, vocabulary and time zone.
+            input_dtype: Type of numeric inputs. "auto" uses float32, except for columns that it would round too
+                coarsely, such as yyyymmdd integers.
+
+        Raises:
+            ValueError: If a layer, the loss or a hashed column has no ONNX equivalent.
         """
-        from sparkdl.api.inference.onnx_export import described_inputs, exported
+        from sparkdl.api.inference.onnx_export import describe_inputs, export_model
 
-        described, file = described_inputs(self.data), exported(self.model, self.params, self.data)
-        files_at(path).write_bytes(path, file.SerializeToString())
-        files_at(path).write_bytes(f"{path}.json", json.dumps(described, indent=1).encode())
+        check_choice("save_onnx", "input_dtype", input_dtype, ("auto", "float32", "float64"))
+        path = os.fspath(path)
+        sidecar = describe_inputs(self.data, input_dtype)
+        proto = export_model(self.model, self.params, self.data, input_dtype)
+        files_at(path).write_bytes(path, proto.SerializeToString())
+        files_at(path).write_bytes(f"{path}.json", json.dumps(sidecar, indent=1).encode())
 
     @property
     def _scorer(self) -> Scorer:
         return Scorer(self.model, self.params, self.data)
 
     def summary(self, cost: bool = False) -> Text:
-        """The table of layers; with `cost`, also their operations, depth and bytes."""
+        """Summarize the network's layers, output shapes and parameter counts.
+
+        Args:
+            cost: Also show each layer's operation count, depth and memory traffic.
+
+        Returns:
+            A text table.
+        """
         return summary(self.model, cost)
 
 
-def load(path: str) -> TrainedModel:
-    """Read a model's folder. Layers and losses of your own must have been defined or imported before.
+def load(
+    path: str | os.PathLike[str],
+    layers: Mapping[str, type[Layer]] | None = None,
+    losses: Mapping[str, type[Loss]] | None = None,
+) -> TrainedModel:
+    """Load a saved model. Spark is not required.
 
-    Errors: ModelFormatError where the folder is no model, is damaged, or was written by a newer version.
+    Args:
+        path: Local path or URL of the folder written by `TrainedModel.save`.
+        layers: Custom layer classes by their stored name. By default, classes that are already imported are used.
+        losses: Custom loss classes by their stored name, with the same default.
+
+    Returns:
+        The trained model.
+
+    Raises:
+        ModelFormatError: If the folder is missing or corrupt, needs an unknown custom class, or has a newer format.
     """
-    state = load_model(files_at(path), path)
+    path = locate(os.fspath(path))
+    state = load_model(files_at(path), path, layers, losses)
     info, model = described(state.data, path), state.model
     classes = None if info.labels is None else len(info.labels.classes)
     try:
         model.loss.check(model.out_shape, classes, None if classes else info.target_shape)
         if info.shape != model.in_shape:
-            raise InvalidValueError(f"the net takes samples of shape {model.in_shape}, the data have {info.shape}")
+            raise InvalidValueError(f"the network expects shape {model.in_shape}, but the features have {info.shape}")
     except ValueError as e:
-        raise ModelFormatError(f"The model in {path} does not fit the data that it describes: {e}") from e
+        raise ModelFormatError(f"The model in {path} does not match its stored data description: {e}") from e
     return TrainedModel(model, state.params, info, state.metrics, state.history)
 
 
 def described(data: Any, path: str) -> DataInfo:
-    """What the weights at path say of the data they were trained on. Errors: ModelFormatError."""
+    """Parse and validate the `DataInfo` stored with a model or checkpoint, or raise ModelFormatError."""
     try:
         info = DataInfo.from_json(data)
         if (
@@ -247,15 +411,13 @@ def described(data: Any, path: str) -> DataInfo:
             and info.preprocess.mean is not None
             and np.broadcast_shapes(info.preprocess.mean.shape, info.shape) != info.shape
         ):
-            raise InvalidValueError(f"means of shape {info.preprocess.mean.shape} for samples of shape {info.shape}")
-        known = info.preprocess
-        with np.errstate(all="ignore"):  # one row shows whether the values are such as the preparation computes with
-            if isinstance(known, TableEncoder):
-                known(np.zeros(1, record_type(known.columns)))
+            raise InvalidValueError(f"mean of shape {info.preprocess.mean.shape} must broadcast to {info.shape}")
+        preprocess = info.preprocess
+        with np.errstate(all="ignore"):  # a dummy row exposes stored values of the wrong type
+            if isinstance(preprocess, TableEncoder):
+                preprocess(np.zeros(1, record_type(preprocess.columns)))
             else:
-                known(np.zeros((1, *info.shape), np.float32))
-    except Exception as e:  # whatever a damaged text lets the classes raise
-        raise ModelFormatError(
-            f"{path} describes its data in a way that cannot be read: {type(e).__name__}: {e}"
-        ) from e
+                preprocess(np.zeros((1, *info.shape), np.float32))
+    except Exception as e:  # corrupt JSON can cause any exception in the constructors
+        raise ModelFormatError(f"The data description stored in {path} cannot be read: {type(e).__name__}: {e}") from e
     return info

@@ -1,4 +1,4 @@
-"""Neural networks as stages of Spark ML: for Pipelines, CrossValidator and Spark's evaluators."""
+"""Neural network estimators for Spark ML pipelines, CrossValidator and evaluators."""
 
 from sparkdl.ml.classifier import NeuralNetworkClassificationModel, NeuralNetworkClassifier
 from sparkdl.ml.regressor import NeuralNetworkRegressionModel, NeuralNetworkRegressor

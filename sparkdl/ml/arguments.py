@@ -1,10 +1,12 @@
-"""What the params of an estimator say, as the arguments of `sparkdl.fit`."""
+"""Translate estimator params to the arguments of `sparkdl.fit`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import math
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -13,61 +15,74 @@ from pyspark.ml.param import Params
 from pyspark.sql import DataFrame
 from pyspark.sql import types as T
 
+from sparkdl._typing import Shape
 from sparkdl.api import TrainedModel
+from sparkdl.api.inference.spark import is_case_sensitive, match_names
 from sparkdl.config import SCHEMA, ModelConfig, TrainingConfig, Where, changed
 from sparkdl.data import DataSpec
 from sparkdl.data.spark.vector_metadata import classes_of, with_entries
 from sparkdl.errors import ConfigError
 from sparkdl.ml.objects import OBJECTS, SOURCE, as_object
-from sparkdl.ml.params import said
-from sparkdl.nn import Loss
+from sparkdl.ml.params import get_param_values, list_feature_columns
+from sparkdl.nn import Dense, Flatten, Layer, Loss, Sequential, Sigmoid
 from sparkdl.optim import Optimizer
+from sparkdl.strategies import LBFGS
 
-__all__ = ["arguments", "weights_of"]
+__all__ = ["build_fit_arguments", "match_param_columns", "open_initial_model"]
 
-IMAGE = {"height", "width", "nChannels", "data"}
-MOST_SEED = 2**63
+IMAGE_FIELDS = {"height", "width", "nChannels", "data"}
+COLUMN_PARAMS = {"label": "labelCol", "weight": "weightCol", "valid_column": "validationIndicatorCol"}
+SEED_MODULUS = 2**63  # Spark allows negative seeds
+LBFGS_ITERATIONS = 100  # MLlib's default for maxIter
 
 
-def arguments(params: Params, df: DataFrame, default_loss: Loss | None) -> dict[str, Any]:
-    """The arguments of `fit` but for the data, and the weights to start from. Errors: ConfigError, DataError."""
-    given = {name: as_object(name, value) if name in OBJECTS else value for name, value in said(params).items()}
-    table = dict(given.get("training", {}))
-    table |= {key: given[name] for key, name in (("epochs", "maxIter"), ("batch_size", "batchSize")) if name in given}
-    if "seed" not in table or params.isSet("seed"):
-        table["seed"] = given["seed"] % MOST_SEED
-    training = SCHEMA.build(TrainingConfig, table, Where(SOURCE, "training"))
-    loss = _loss(given.get("loss"), default_loss)
-    spec, network = _network(df, _spec(df, given), given.get("network"))
-    optimizer, lr = given.get("optimizer"), given.get("stepSize")
+def match_param_columns(params: Params, df: DataFrame) -> DataFrame:
+    """Respell columns that differ from the params only in case, unless `spark.sql.caseSensitive` is set."""
+    values = get_param_values(params)
+    wanted = [*list_feature_columns(params), *(values[name] for name in COLUMN_PARAMS.values() if name in values)]
+    wanted += values.get("data", {}).get("key", ())
+    names = match_names(df.columns, wanted, is_case_sensitive(df.sparkSession))
+    return df if names == df.columns else df.toDF(*names)
+
+
+def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None) -> dict[str, Any]:
+    """Build the keyword arguments of `fit`. `initialModel` is handled by `open_initial_model`."""
+    values = {name: as_object(name, v) if name in OBJECTS else v for name, v in get_param_values(params).items()}
+    strategy = _choose_strategy(values)
+    full_batch = isinstance(strategy, LBFGS)
+    options = ({"epochs": LBFGS_ITERATIONS} if full_batch else {}) | dict(values.get("training", {}))
+    options |= {key: values[p] for key, p in (("epochs", "maxIter"), ("batch_size", "batchSize")) if p in values}
+    if "seed" not in options or params.isSet("seed"):
+        options["seed"] = values["seed"] % SEED_MODULUS
+    training = SCHEMA.build(TrainingConfig, options, Where(SOURCE, "training"))
+    loss = _choose_loss(values.get("loss"), default_loss)
+    spec, network = _choose_network(df, _build_spec(df, list_feature_columns(params), values), values, full_batch)
+    optimizer = values.get("optimizer")
     config = network if isinstance(network, ModelConfig) else ModelConfig()
-    if lr is not None:
-        rate = {"lr": lr}
-        optimizer = (
-            changed("optimizer", optimizer, rate) if isinstance(optimizer, Optimizer) else (optimizer or {}) | rate
-        )
-    callbacks = [*training.callbacks, *given.get("callbacks", ())]
+    if "stepSize" in values and not full_batch:
+        lr = {"lr": values["stepSize"]}
+        optimizer = changed("optimizer", optimizer, lr) if isinstance(optimizer, Optimizer) else (optimizer or {}) | lr
     return {
         "net": network,
         "spec": spec,
-        "classes": classes_of(df, spec.label) if loss is None or loss.target == "classes" else None,
+        "classes": _list_classes(df, values) if loss is None or loss.target == "classes" else None,
         "loss": loss,
         "optimizer": optimizer,
-        "schedule": given.get("schedule"),
+        "schedule": values.get("schedule"),
         "training": training.settings,
-        "strategy": given.get("strategy"),
+        "strategy": strategy,
         "metrics": training.metrics,
-        "callbacks": callbacks,
+        "callbacks": [*training.callbacks, *values.get("callbacks", ())],
         "weights": config.weights,
         "freeze": config.freeze,
-        "workers": given.get("numWorkers", 0),
+        "workers": values.get("numWorkers", 0),
         "scale_lr": training.scale_lr,
     }
 
 
 @contextmanager
-def weights_of(model: Any) -> Iterator[str | None]:
-    """The path of the weights to start from: as given, or of a model that is written aside meanwhile."""
+def open_initial_model(model: Any) -> Iterator[str | None]:
+    """Yield the path of the model to warm-start from. An in-memory model is saved to a temporary folder."""
     if model is None or isinstance(model, str):
         yield model
         return
@@ -77,42 +92,78 @@ def weights_of(model: Any) -> Iterator[str | None]:
         yield f"file:{folder}/model"
 
 
-def _loss(chosen: Loss | None, default: Loss | None) -> Loss | None:
-    """The loss; estimators for values have a default. Errors: ConfigError for one that is not for such targets."""
-    if chosen is None:
+def _choose_strategy(values: Mapping[str, Any]) -> Any:
+    """Apply `solver` and `tol`. As in MLlib, `layers` defaults to L-BFGS, unless a minibatch param is set."""
+    strategy = values.get("strategy")
+    minibatch_params = [name for name in ("optimizer", "schedule", "batchSize") if name in values]
+    if strategy is not None and not isinstance(strategy, LBFGS):
+        minibatch_params.append("strategy")
+    if "solver" in values and minibatch_params:
+        raise ConfigError(f'solver="l-bfgs" cannot be combined with {minibatch_params[0]}. Remove one of them.')
+    if ("solver" in values or "layers" in values) and not minibatch_params:
+        strategy = strategy or LBFGS()
+    if "tol" not in values:
+        return strategy
+    if not isinstance(strategy, LBFGS):
+        raise ConfigError('tol requires solver="l-bfgs". For minibatch training, use callbacks=[EarlyStopping()].')
+    return replace(strategy, tol=values["tol"])
+
+
+def _choose_loss(loss: Loss | None, default: Loss | None) -> Loss | None:
+    """Return the loss after checking that it suits the estimator. Only the regressor has a `default`."""
+    if loss is None:
         return default
-    classes = chosen.target == "classes" or chosen.from_logits
-    if classes == (default is not None):
-        for_what, other = ("classes", "NeuralNetworkClassifier") if classes else ("values", "NeuralNetworkRegressor")
-        raise ConfigError(f"{SOURCE}: loss {type(chosen).__name__} is for {for_what}: train with {other}.")
-    return chosen
+    classifies = loss.target == "classes" or loss.from_logits
+    if classifies == (default is not None):
+        task, estimator = ("classification", "Classifier") if classifies else ("regression", "Regressor")
+        raise ConfigError(f"{type(loss).__name__} is a {task} loss. Use NeuralNetwork{estimator}, or another loss.")
+    return loss
 
 
-def _spec(df: DataFrame, given: Mapping[str, Any]) -> DataSpec:
-    """Which columns are what."""
-    features = given["featuresCol"]
-    names = [features] if isinstance(features, str) else features
-    table = {"features": names, "label": given["labelCol"], **given.get("data", {})}
-    columns = (("weight", "weightCol"), ("valid_column", "validationIndicatorCol"))
-    table |= {key: given[name] for key, name in columns if name in given}
-    kind = df.schema[names[0]].dataType if len(names) == 1 and names[0] in df.columns else None
-    if isinstance(kind, T.StructType) and set(kind.names) >= IMAGE:
-        table = {"image": "spark", **table}
-    return SCHEMA.build(DataSpec, table, Where(SOURCE, "data"))
+def _list_classes(df: DataFrame, values: Mapping[str, Any]) -> tuple[float, ...] | None:
+    """Return the classes implied by `layers` or a StringIndexer, or None to learn them from the data."""
+    label = values.get("labelCol", "")
+    if "layers" in values and label in df.columns and isinstance(df.schema[label].dataType, T.NumericType):
+        return tuple(map(float, range(values["layers"][-1])))
+    return classes_of(df, label)
 
 
-def _network(df: DataFrame, spec: DataSpec, chosen: Any) -> tuple[DataSpec, Any]:
-    """The network and how it reads the features; where none was chosen, the one for such features."""
-    if chosen is not None:
-        return spec, chosen
-    if spec.image != "none" or len(spec.shape or ()) == 3:
-        return spec, "cnn"
-    opened = with_entries(df, spec)
-    if len(spec.features) > 1 or opened.entries or spec.columns or not _is_array(df, spec.features[0]):
-        return opened, "tabular"
-    scaled = spec.standardize or spec.mean is not None or spec.scale != 1.0
-    return spec if scaled else replace(spec, standardize=True), "mlp"
+def _build_spec(df: DataFrame, features: list[str], values: Mapping[str, Any]) -> DataSpec:
+    options = {"features": features, **values.get("data", {})}
+    options |= {key: values[name] for key, name in COLUMN_PARAMS.items() if name in values}
+    dtype = df.schema[features[0]].dataType if len(features) == 1 and features[0] in df.columns else None
+    if isinstance(dtype, T.StructType) and set(dtype.names) >= IMAGE_FIELDS:
+        options = {"image": "spark", **options}
+    return SCHEMA.build(DataSpec, options, Where(SOURCE, "data"))
 
 
-def _is_array(df: DataFrame, name: str) -> bool:
-    return name in df.columns and isinstance(df.schema[name].dataType, VectorUDT | T.ArrayType)
+def _choose_network(df: DataFrame, spec: DataSpec, values: Mapping[str, Any], full_batch: bool) -> tuple[DataSpec, Any]:
+    """Return the adjusted spec and the network. The default network depends on the feature types."""
+    if "layers" in values:
+        if "network" in values:
+            raise ConfigError("layers and network both define the network. Set only one of them.")
+        return spec, partial(_build_perceptron, tuple(values["layers"]))
+    if "network" in values:
+        return spec, values["network"]
+    types = [field.dataType for field in df.schema if field.name in spec.features]
+    is_array = len(spec.features) == len(types) == 1 and isinstance(types[0], VectorUDT | T.ArrayType)
+    if not full_batch:  # the presets use dropout, which L-BFGS does not support
+        if spec.image != "none" or len(spec.shape or ()) == 3:
+            return spec, "cnn"
+        tabular = with_entries(df, spec)
+        if tabular.entries or spec.columns or not is_array:
+            return tabular, "tabular"
+    numeric = is_array or all(isinstance(dtype, T.NumericType | T.BooleanType) for dtype in types)
+    scaled = spec.standardize or spec.mean is not None or spec.scale != 1.0 or spec.columns or spec.numbers
+    return replace(spec, standardize=True) if numeric and not scaled else spec, "mlp"
+
+
+def _build_perceptron(sizes: Sequence[int], shape: Shape, outputs: int) -> Layer:
+    """Build MLlib's multilayer perceptron, whose hidden layers have sigmoid activations."""
+    if (sizes[0], sizes[-1]) != (math.prod(shape), outputs):
+        raise ConfigError(
+            f"layers must start with the number of features ({math.prod(shape)}) and end with the number of outputs "
+            f"({outputs}); got {list(sizes)}."
+        )
+    hidden = (layer for units in sizes[1:-1] for layer in (Dense(units), Sigmoid()))
+    return Sequential((Flatten(), *hidden, Dense(outputs)))

@@ -1,7 +1,8 @@
-"""The estimator that predicts classes."""
+"""The Spark ML classifier and its fitted model."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -9,51 +10,97 @@ from pyspark import keyword_only
 from pyspark.ml.classification import ProbabilisticClassificationModel, ProbabilisticClassifier
 from pyspark.ml.linalg import DenseVector, Vector
 from pyspark.ml.param import Param, Params, TypeConverters
-from pyspark.sql import DataFrame
-from pyspark.sql import functions as F
 from typing_extensions import Self
 
-from sparkdl.api.inference.scoring import EXACT, Outputs, transform
-from sparkdl.errors import ConfigError, DataError
-from sparkdl.ml.params import with_setters
+from sparkdl.api import TrainedModel
+from sparkdl.api.inference.scoring import MAX_EXACT_INTEGER, Outputs
+from sparkdl.errors import ConfigError
+from sparkdl.ml.params import NameOrDict, NetworkLike, with_setters
 from sparkdl.ml.stages import NetworkEstimator, NetworkModel
+from sparkdl.nn import Loss
+from sparkdl.optim import Optimizer, Schedule
+from sparkdl.strategies import Strategy
+from sparkdl.train import Callback, Training
 
 __all__ = ["NeuralNetworkClassificationModel", "NeuralNetworkClassifier"]
 
-HIDDEN = "__sparkdl_index"  # a column that is there only while labels are looked up
+MAX_ABSENT_CLASSES = 1000  # beyond this, labels are codes such as years, and padding the vectors would waste memory
 
 
 class _ClassifierParams(Params):
-    """What the classifier and its model have in common beside Spark ML's own."""
+    """Params shared by the classifier and its model, in addition to Spark ML's."""
 
     predictedLabelCol = Param(
         Params._dummy(),
         "predictedLabelCol",
-        "column for the predicted label itself, where labels are not numbers and predictionCol has its index",
+        "output column for string or boolean labels, for which predictionCol holds the class index",
         typeConverter=TypeConverters.toString,
+    )
+    indexByLabel = Param(
+        Params._dummy(),
+        "indexByLabel",
+        "whether probability[k] belongs to integer label k, as in MLlib; if false, only labels seen in training have "
+        "an entry",
+        typeConverter=TypeConverters.toBoolean,
     )
 
     def __init__(self) -> None:
         super().__init__()
-        self._setDefault(predictedLabelCol="predictedLabel")
+        self._setDefault(predictedLabelCol="predictedLabel", indexByLabel=True)
+
+    def getIndexByLabel(self) -> bool:
+        """Return the value of `indexByLabel`."""
+        return self.getOrDefault(self.indexByLabel)
 
     def getPredictedLabelCol(self) -> str:
-        """Gets the value of predictedLabelCol."""
+        """Return the value of `predictedLabelCol`."""
         return self.getOrDefault(self.predictedLabelCol)
 
 
 @with_setters
 class NeuralNetworkClassifier(NetworkEstimator, _ClassifierParams, ProbabilisticClassifier):
-    """Trains a neural network that predicts the class of a row.
+    """Spark ML estimator that trains a neural network classifier.
 
-    All arguments are params and may be left out; `explainParams()` describes them. Labels may be numbers, strings or
-    booleans. A column with an empty name is left out.
+    All params are optional. `fit` raises DataError for unusable data, ConfigError for incompatible params and
+    TrainingError if training fails.
 
-    Errors of `fit`: DataError for data that cannot be trained on, ConfigError for settings that do not go together,
-    TrainingError where training fails.
+    Args:
+        featuresCol: A vector, array or image column, or a list of raw columns.
+        labelCol: Column of numeric, string or boolean labels.
+        predictionCol: Output column for the label, or its index if it is not numeric. An empty name omits an output.
+        probabilityCol: Output column for the class probabilities.
+        rawPredictionCol: Output column for the centered logits.
+        predictedLabelCol: Output column for string or boolean labels.
+        thresholds: One value per class. The class with the largest probability / threshold is predicted.
+        weightCol: Column of sample weights.
+        validationIndicatorCol: Boolean column that marks the validation rows.
+        network: Model zoo name, layers, dict or builder function. The default depends on the feature types.
+        data: Additional `DataSpec` options.
+        maxIter: Maximum number of epochs or L-BFGS iterations.
+        batchSize: Global minibatch size.
+        stepSize: Learning rate.
+        seed: Random seed.
+        numWorkers: Number of training tasks. Defaults to all task slots.
+        loss: Loss object, name or dict. Defaults to softmax cross-entropy.
+        optimizer: Optimizer object, name or dict.
+        schedule: Learning rate schedule object, name or dict.
+        training: A `sparkdl.Training` or a dict of training options.
+        strategy: Distributed training strategy object, name or dict.
+        callbacks: Callbacks such as `EarlyStopping()`.
+        initialModel: Model, or path of a `TrainedModel`, to fine-tune.
+        layers: Layer sizes from input to output, as in MLlib's MultilayerPerceptronClassifier.
+        solver: "l-bfgs" for full-batch training, which is the default with `layers`.
+        tol: Convergence tolerance of L-BFGS.
+        blockSize: Accepted for compatibility with MLlib, and ignored.
+        indexByLabel: Whether `probability[k]` belongs to integer label k, as Spark's evaluators assume.
+
+    Example:
+        >>> classifier = NeuralNetworkClassifier(featuresCol=["age", "job"], labelCol="income")
+        >>> classifier.setMaxIter(5).getMaxIter()
+        5
     """
 
-    __module__ = "sparkdl.ml"  # by which saved Pipelines find it
+    __module__ = "sparkdl.ml"  # saved pipelines import the class by this path
 
     _input_kwargs: dict[str, Any]
 
@@ -70,76 +117,103 @@ class NeuralNetworkClassifier(NetworkEstimator, _ClassifierParams, Probabilistic
         thresholds: Sequence[float] | None = None,
         weightCol: str | None = None,
         validationIndicatorCol: str | None = None,
-        network: Any = None,
+        network: NetworkLike | None = None,
         data: Mapping[str, Any] | None = None,
         maxIter: int | None = None,
         batchSize: int | None = None,
         stepSize: float | None = None,
         seed: int = 0,
         numWorkers: int | None = None,
-        loss: Any = None,
-        optimizer: Any = None,
-        schedule: Any = None,
-        training: Any = None,
-        strategy: Any = None,
-        callbacks: Sequence[Any] | None = None,
-        initialModel: Any = None,
+        loss: Loss | NameOrDict | None = None,
+        optimizer: Optimizer | NameOrDict | None = None,
+        schedule: Schedule | NameOrDict | None = None,
+        training: Training | Mapping[str, Any] | None = None,
+        strategy: Strategy | NameOrDict | None = None,
+        callbacks: Sequence[Callback | NameOrDict] | None = None,
+        initialModel: NetworkModel | TrainedModel | str | os.PathLike[str] | None = None,
+        layers: Sequence[int] | None = None,
+        solver: str | None = None,
+        tol: float | None = None,
+        blockSize: int | None = None,
+        indexByLabel: bool = True,
     ) -> None:
         super().__init__()
         self.setParams(**self._input_kwargs)
 
     def setParams(self, **params: Any) -> Self:
-        """Sets any of the constructor's params; None leaves one as it is."""
+        """Set any of the constructor's params and return this estimator. None leaves a param unchanged."""
         return self._set(**{name: value for name, value in params.items() if value is not None})
 
-    def begun(self) -> tuple[NeuralNetworkClassificationModel, None]:
-        """As `NetworkEstimator.begun`."""
+    def create_model(self) -> tuple[NeuralNetworkClassificationModel, None]:
+        """Return an empty classification model, and None because the network chooses the default loss."""
         return NeuralNetworkClassificationModel(), None
 
 
 class NeuralNetworkClassificationModel(NetworkModel, _ClassifierParams, ProbabilisticClassificationModel):
-    """What `NeuralNetworkClassifier.fit` returns.
+    """Model fitted by `NeuralNetworkClassifier`.
 
-    Where labels are not numbers, `prediction` is the label's index among `labels`, and `predictedLabel` the label.
+    For string and boolean labels, `prediction` is an index into `labels` and `predictedLabel` is the label itself.
     """
 
     __module__ = "sparkdl.ml"
 
     @property
     def labels(self) -> tuple[Any, ...]:
-        """The classes, in the order of their probabilities."""
-        return self.trained.classes or (0, 1)  # what a loss with a single output tells apart
+        """Labels in the order of the probability vector. With `indexByLabel`, integers run from 0 to the maximum."""
+        classes = self._classes
+        limit = len(classes) + MAX_ABSENT_CLASSES
+        if self.getIndexByLabel() and self._has_numeric_labels and all(0 <= k < limit and k == int(k) for k in classes):
+            return tuple(map(type(classes[0]), range(int(max(classes)) + 1)))
+        return classes
 
     @property
     def numClasses(self) -> int:
+        """Length of the probability vector."""
         return len(self.labels)
 
     def predictRaw(self, value: Vector) -> Vector:
-        """The raw predictions for one vector of features."""
-        return DenseVector(self._scored(value, "raw"))
+        """Return the centered logits for the feature vector `value`, in the order of `labels`."""
+        return DenseVector(self._score_vector(value, "raw"))
 
     def predictProbability(self, value: Vector) -> Vector:
-        """The probability of each class for one vector of features."""
-        return DenseVector(self._scored(value, "probability"))
+        """Return the class probabilities for the feature vector `value`, in the order of `labels`."""
+        return DenseVector(self._score_vector(value, "probability"))
 
     def setPredictedLabelCol(self, value: str) -> Self:
-        """Sets predictedLabelCol."""
+        """Set `predictedLabelCol` and return this model."""
         return self._set(predictedLabelCol=value)
 
-    def _transform(self, dataset: DataFrame) -> DataFrame:
-        labels, name, index = self.labels, self.getPredictedLabelCol(), self.getPredictionCol()
-        numbers = type(labels[0]) in (int, float) and max(map(abs, labels)) <= EXACT
-        thresholds = tuple(self.getThresholds()) if self.isDefined("thresholds") else ()
-        if thresholds and len(thresholds) != len(labels):
-            raise ConfigError(f"thresholds has {len(thresholds)} entries; the model has {len(labels)} classes.")
-        named = bool(name) and not numbers
-        if named and name in dataset.columns:
-            raise DataError(f"column {name!r} is in the data already. Drop it, or set another predictedLabelCol.")
-        if named and not index:
-            index = HIDDEN
-        outputs = Outputs(index, self.getProbabilityCol(), self.getRawPredictionCol(), thresholds, indexed=not numbers)
-        scored = transform(dataset, self._scorer(outputs))
-        if not named:
-            return scored
-        label = F.get(F.lit(list(labels)), F.col(f"`{index}`").cast("int"))
-        return scored.withColumn(name, label).drop(HIDDEN)
+    def setIndexByLabel(self, value: bool) -> Self:
+        """Set `indexByLabel` and return this model."""
+        return self._set(indexByLabel=value)
+
+    @property
+    def _classes(self) -> tuple[Any, ...]:
+        return self.trained.classes or (0, 1)  # a sigmoid output has no stored classes
+
+    @property
+    def _has_numeric_labels(self) -> bool:
+        return type(self._classes[0]) in (int, float) and max(map(abs, self._classes)) <= MAX_EXACT_INTEGER
+
+    def _get_outputs(self) -> Outputs:
+        return Outputs(
+            self.getPredictionCol(),
+            self.getProbabilityCol(),
+            self.getRawPredictionCol(),
+            self._get_thresholds(),
+            indexed=not self._has_numeric_labels,
+            label="" if self._has_numeric_labels else self.getPredictedLabelCol(),
+            index_by_label=self.labels != self._classes,
+        )
+
+    def _get_thresholds(self) -> tuple[float, ...]:
+        """Return the thresholds in the order of the network's outputs."""
+        if not (thresholds := self.getThresholds() if self.isDefined("thresholds") else []):
+            return ()
+        if len(thresholds) not in (self.numClasses, len(self._classes)):
+            raise ConfigError(f"thresholds must have one entry per class ({self.numClasses}); got {len(thresholds)}.")
+        if not all(threshold >= 0 for threshold in thresholds):
+            raise ConfigError(f"thresholds must not be negative; got {thresholds}.")
+        labels = self.labels if len(thresholds) == self.numClasses else self._classes
+        by_label = dict(zip(labels, thresholds, strict=True))
+        return tuple(by_label[label] for label in self._classes)

@@ -1,57 +1,102 @@
-"""The params of estimators and their models: Spark ML's own where it has them, else objects of this package."""
+"""Spark ML params shared by the estimators and their models."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from pyspark.ml.param import Param, Params, TypeConverters
 from pyspark.ml.param.shared import HasMaxIter, HasSeed, HasStepSize, HasValidationIndicatorCol, HasWeightCol
 
+from sparkdl._typing import Shape
+from sparkdl.config import ModelConfig
 from sparkdl.errors import InvalidValueError
 from sparkdl.ml.objects import converter
+from sparkdl.nn import Layer
 
-__all__ = ["FitParams", "NetworkParams", "said", "with_getters", "with_setters"]
+__all__ = [
+    "FitParams",
+    "NetworkParams",
+    "declare_param",
+    "get_param_values",
+    "list_feature_columns",
+    "with_getters",
+    "with_setters",
+]
 
 C = TypeVar("C", bound=type)
+NameOrDict = str | Mapping[str, Any]
+NetworkLike = Layer | NameOrDict | Sequence[Layer | NameOrDict] | ModelConfig | Callable[[Shape, int], Layer]
 
 
 def with_getters(cls: C) -> C:
-    """Adds `getX` for each param x that has none."""
-    return _with_methods(cls, "get", lambda name: lambda self: self.getOrDefault(name), "Gets the value of {}.")
+    """Class decorator that adds a missing `getX` method for each param `x`."""
+    return _add_accessors(cls, "get", lambda name: lambda self: self.getOrDefault(name), "Return the value of `{}`.")
 
 
 def with_setters(cls: C) -> C:
-    """Adds `setX` for each param x that has none."""
-    return _with_methods(cls, "set", lambda name: lambda self, value: self._set(**{name: value}), "Sets {}.")
+    """Class decorator that adds a missing `setX` method for each param `x`."""
+    return _add_accessors(
+        cls, "set", lambda name: lambda self, value: self._set(**{name: value}), "Set the param `{}`."
+    )
 
 
-def _with_methods(cls: C, verb: str, make: Callable[[str], Any], doc: str) -> C:
+def _add_accessors(cls: C, verb: str, make: Callable[[str], Any], doc: str) -> C:
     for name in [name for name in dir(cls) if isinstance(getattr(cls, name), Param)]:
         method = f"{verb}{name[0].upper()}{name[1:]}"
         if not hasattr(cls, method):
-            found = make(name)
-            found.__name__, found.__qualname__, found.__doc__ = method, f"{cls.__name__}.{method}", doc.format(name)
-            setattr(cls, method, found)
+            accessor = make(name)
+            accessor.__name__, accessor.__qualname__, accessor.__doc__ = (
+                method,
+                f"{cls.__name__}.{method}",
+                doc.format(name),
+            )
+            setattr(cls, method, accessor)
     return cls
 
 
-def said(params: Params) -> Mapping[str, Any]:
-    """The values of all params that have one; columns with an empty name count as left out."""
-    found = {param.name: value for param, value in params.extractParamMap().items()}
-    return {name: value for name, value in found.items() if value is not None and value != ""}
+def get_param_values(params: Params) -> Mapping[str, Any]:
+    """Return param values by name, omitting None and empty strings."""
+    values = {param.name: value for param, value in params.extractParamMap().items()}
+    return {name: value for name, value in values.items() if value is not None and value != ""}
 
 
-def _param(name: str, doc: str, convert: Callable[[Any], Any]) -> Param[Any]:
+def declare_param(name: str, doc: str, convert: Callable[[Any], Any]) -> Param[Any]:
+    """Declare a class-level Spark ML param with a type converter."""
     return Param(Params._dummy(), name, doc, typeConverter=convert)
 
 
-def _columns(value: Any) -> str | list[str]:
-    """One column, or several."""
-    return TypeConverters.toString(value) if isinstance(value, str) else TypeConverters.toListString(value)
+def list_feature_columns(params: Params) -> list[str]:
+    """Return `featuresCol` as a list of column names."""
+    columns = params.getOrDefault("featuresCol")
+    return [columns] if isinstance(columns, str) else list(columns)
 
 
-def _count(name: str) -> Callable[[Any], int]:
+def _to_column_names(value: Any) -> str | list[str]:
+    if isinstance(value, str):
+        return TypeConverters.toString(value)
+    return TypeConverters.toListString(list(value) if isinstance(value, Iterable) else value)
+
+
+def _to_layer_sizes(value: Any) -> list[int]:
+    sizes = TypeConverters.toListInt(value)
+    if len(sizes) < 2 or min(sizes) < 1:
+        raise InvalidValueError(f"layers must list at least two positive sizes, from input to output; got {sizes}.")
+    return sizes
+
+
+def _to_solver(value: Any) -> str:
+    if value != "l-bfgs":
+        raise InvalidValueError(f'solver must be "l-bfgs"; got {value!r}. For gradient descent, set optimizer="sgd".')
+    return str(value)
+
+
+def _to_model_or_path(value: Any) -> Any:
+    return os.fspath(value) if isinstance(value, os.PathLike) else value
+
+
+def _make_count_converter(name: str) -> Callable[[Any], int]:
     def convert(value: Any) -> int:
         number = TypeConverters.toInt(value)
         if number < 1:
@@ -62,36 +107,44 @@ def _count(name: str) -> Callable[[Any], int]:
 
 
 class NetworkParams(HasWeightCol, HasValidationIndicatorCol, HasMaxIter, HasStepSize, HasSeed):
-    """What an estimator and its model have in common, beside Spark ML's own for predictors."""
+    """Params that an estimator passes on to its fitted model."""
 
-    featuresCol = _param(
+    featuresCol = declare_param(
         "featuresCol",
         "a column of vectors, arrays or images, or a list of columns of any kind: numbers, strings, dates, vectors",
-        _columns,
+        _to_column_names,
     )
-    maxIter = _param("maxIter", "number of epochs, at most; chosen by the network where not set", _count("maxIter"))
-    batchSize = _param("batchSize", "rows of a minibatch, over all workers", _count("batchSize"))
-    numWorkers = _param(
-        "numWorkers", "tasks that train at the same time; all slots where not set", _count("numWorkers")
+    maxIter = declare_param(
+        "maxIter", "maximum number of epochs; the default depends on the network", _make_count_converter("maxIter")
     )
-    network = _param(
+    batchSize = declare_param(
+        "batchSize", "minibatch size, summed over all workers", _make_count_converter("batchSize")
+    )
+    numWorkers = declare_param(
+        "numWorkers", "number of training tasks; defaults to all task slots", _make_count_converter("numWorkers")
+    )
+    network = declare_param(
         "network",
-        'a name such as "tabular", "mlp" or "resnet", layers, a [model] table, "module:function", or a function '
-        "(sample shape, outputs) -> layer; chosen by the features where not set",
+        'a name such as "tabular", "mlp" or "resnet", layers, a dict, "module:function", or a function '
+        "(sample shape, outputs) -> layer; the default depends on the feature types",
         converter("network"),
     )
-    data = _param(
-        "data", "how features are read: a table of the keys of [data], as {'standardize': True}", converter("data")
-    )
-    training = _param(
+    data = declare_param("data", "a dict of DataSpec options, such as {'standardize': True}", converter("data"))
+    training = declare_param(
         "training",
-        "a sparkdl.Training, or a table of the keys of [training], as {'clip_norm': 1.0}",
+        "a sparkdl.Training, or a dict of training options, such as {'clip_norm': 1.0}",
         converter("training"),
     )
-    loss = _param("loss", "a loss, its name or its table", converter("loss"))
-    optimizer = _param("optimizer", "an optimizer, its name or its table", converter("optimizer"))
-    schedule = _param("schedule", "a schedule of the learning rate, its name or its table", converter("schedule"))
-    strategy = _param("strategy", "a training mode, its name or its table", converter("strategy"))
+    loss = declare_param("loss", "a loss, its name or a dict", converter("loss"))
+    optimizer = declare_param("optimizer", "an optimizer, its name or a dict", converter("optimizer"))
+    schedule = declare_param("schedule", "a learning rate schedule, its name or a dict", converter("schedule"))
+    strategy = declare_param("strategy", "a distributed training strategy, its name or a dict", converter("strategy"))
+    layers = declare_param("layers", "layer sizes of a sigmoid MLP from input to output, as in MLlib", _to_layer_sizes)
+    solver = declare_param("solver", '"l-bfgs" for full-batch training, which is the default with layers', _to_solver)
+    tol = declare_param("tol", "convergence tolerance of L-BFGS", TypeConverters.toFloat)
+    blockSize = declare_param(
+        "blockSize", "accepted for compatibility with MLlib, and ignored", _make_count_converter("blockSize")
+    )
 
     def __init__(self) -> None:
         super().__init__()
@@ -102,13 +155,13 @@ with_getters(NetworkParams)
 
 
 class FitParams(Params):
-    """What only an estimator has."""
+    """Params that only apply during `fit` and are not copied to the model."""
 
-    callbacks = _param("callbacks", "a list of callbacks, or of their tables", converter("callbacks"))
-    initialModel = _param(
+    callbacks = declare_param("callbacks", "a list of callbacks, as objects or dicts", converter("callbacks"))
+    initialModel = declare_param(
         "initialModel",
-        "what training starts from: the path of a trained model, a TrainedModel, or the model of an estimator",
-        TypeConverters.identity,
+        "model to fine-tune: a fitted Spark ML model, a TrainedModel, or the path of a TrainedModel",
+        _to_model_or_path,
     )
 
 

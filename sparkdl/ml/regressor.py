@@ -1,35 +1,44 @@
-"""The estimator that predicts values."""
+"""The Spark ML regressor and its fitted model."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pyspark import keyword_only
 from pyspark.ml.regression import RegressionModel, Regressor
-from pyspark.sql import DataFrame
 from typing_extensions import Self
 
-from sparkdl.api.inference.scoring import Outputs, transform
-from sparkdl.ml.params import with_setters
+from sparkdl.api import TrainedModel
+from sparkdl.api.inference.scoring import Outputs
+from sparkdl.ml.params import NameOrDict, NetworkLike, with_setters
 from sparkdl.ml.stages import NetworkEstimator, NetworkModel
-from sparkdl.nn import MSE
+from sparkdl.nn import MSE, Loss
+from sparkdl.optim import Optimizer, Schedule
+from sparkdl.strategies import Strategy
+from sparkdl.train import Callback, Training
 
 __all__ = ["NeuralNetworkRegressionModel", "NeuralNetworkRegressor"]
 
 
 @with_setters
 class NeuralNetworkRegressor(NetworkEstimator, Regressor["NeuralNetworkRegressionModel"]):
-    """Trains a neural network that predicts a number, or a vector of numbers.
+    """Spark ML estimator that trains a neural network to predict a number or a vector.
 
-    All arguments are params and may be left out; `explainParams()` describes them. The loss is the mean squared error
-    where none is set.
+    Params and errors are the same as for `NeuralNetworkClassifier`, except for those about classes and these three.
 
-    Errors of `fit`: DataError for data that cannot be trained on, ConfigError for settings that do not go together,
-    TrainingError where training fails.
+    Args:
+        labelCol: Column of numeric, array or vector targets.
+        predictionCol: Output column for the predicted value or vector.
+        loss: Loss object, name or dict. Defaults to mean squared error.
+
+    Example:
+        >>> NeuralNetworkRegressor(featuresCol=["rooms", "city"], labelCol="price", loss="huber").getLabelCol()
+        'price'
     """
 
-    __module__ = "sparkdl.ml"  # by which saved Pipelines find it
+    __module__ = "sparkdl.ml"  # saved pipelines import the class by this path
 
     _input_kwargs: dict[str, Any]
 
@@ -42,37 +51,41 @@ class NeuralNetworkRegressor(NetworkEstimator, Regressor["NeuralNetworkRegressio
         predictionCol: str = "prediction",
         weightCol: str | None = None,
         validationIndicatorCol: str | None = None,
-        network: Any = None,
+        network: NetworkLike | None = None,
         data: Mapping[str, Any] | None = None,
         maxIter: int | None = None,
         batchSize: int | None = None,
         stepSize: float | None = None,
         seed: int = 0,
         numWorkers: int | None = None,
-        loss: Any = None,
-        optimizer: Any = None,
-        schedule: Any = None,
-        training: Any = None,
-        strategy: Any = None,
-        callbacks: Sequence[Any] | None = None,
-        initialModel: Any = None,
+        loss: Loss | NameOrDict | None = None,
+        optimizer: Optimizer | NameOrDict | None = None,
+        schedule: Schedule | NameOrDict | None = None,
+        training: Training | Mapping[str, Any] | None = None,
+        strategy: Strategy | NameOrDict | None = None,
+        callbacks: Sequence[Callback | NameOrDict] | None = None,
+        initialModel: NetworkModel | TrainedModel | str | os.PathLike[str] | None = None,
+        layers: Sequence[int] | None = None,
+        solver: str | None = None,
+        tol: float | None = None,
+        blockSize: int | None = None,
     ) -> None:
         super().__init__()
         self.setParams(**self._input_kwargs)
 
     def setParams(self, **params: Any) -> Self:
-        """Sets any of the constructor's params; None leaves one as it is."""
+        """Set any of the constructor's params and return this estimator. None leaves a param unchanged."""
         return self._set(**{name: value for name, value in params.items() if value is not None})
 
-    def begun(self) -> tuple[NeuralNetworkRegressionModel, MSE]:
-        """As `NetworkEstimator.begun`."""
+    def create_model(self) -> tuple[NeuralNetworkRegressionModel, MSE]:
+        """Return an empty regression model and the default loss, mean squared error."""
         return NeuralNetworkRegressionModel(), MSE()
 
 
 class NeuralNetworkRegressionModel(NetworkModel, RegressionModel[Any]):
-    """What `NeuralNetworkRegressor.fit` returns."""
+    """Model fitted by `NeuralNetworkRegressor`."""
 
     __module__ = "sparkdl.ml"
 
-    def _transform(self, dataset: DataFrame) -> DataFrame:
-        return transform(dataset, self._scorer(Outputs(self.getPredictionCol())))
+    def _get_outputs(self) -> Outputs:
+        return Outputs(self.getPredictionCol())

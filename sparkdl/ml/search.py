@@ -1,4 +1,4 @@
-"""A search for settings as a stage of a Pipeline: an estimator that trains another with many settings."""
+"""Hyperparameter search as a Spark ML estimator."""
 
 from __future__ import annotations
 
@@ -15,58 +15,71 @@ from typing_extensions import Self
 from sparkdl.config import SCHEMA, Where
 from sparkdl.config.search_space import read_space, write_space
 from sparkdl.errors import ConfigError, InvalidTypeError
+from sparkdl.ml.arguments import match_param_columns
 from sparkdl.ml.objects import SOURCE
-from sparkdl.ml.params import with_getters, with_setters
-from sparkdl.ml.stages import NetworkEstimator, Stored
+from sparkdl.ml.params import NameOrDict, declare_param, with_getters, with_setters
+from sparkdl.ml.stages import NetworkEstimator, PersistentStage
 from sparkdl.samplers import Sampler, Space
 from sparkdl.tuning import search
 
 __all__ = ["NeuralNetworkSearch", "NeuralNetworkSearchModel"]
 
 
-def _space(value: Any) -> dict[str, Any]:
-    """A space as a configuration has it, which can be saved."""
+def _convert_space(value: Any) -> dict[str, Any]:
+    """Validate a search space and convert it to JSON-serializable form."""
     if not isinstance(value, Mapping):
-        raise InvalidTypeError(f"space is a table of keys with their values; got {type(value).__name__}.")
-    plain = {key: found for key, found in value.items() if isinstance(found, Mapping)}
-    read = read_space(plain, Where(SOURCE, "space")).distributions if plain else {}
-    return write_space(Space.of({key: read.get(key, found) for key, found in value.items()}))
+        raise InvalidTypeError(
+            f"space must be a dict from configuration keys to candidate values; got {type(value).__name__}."
+        )
+    dicts = {key: choices for key, choices in value.items() if isinstance(choices, Mapping)}
+    parsed = read_space(dicts, Where(SOURCE, "space")).distributions if dicts else {}
+    return write_space(Space.of({key: parsed.get(key, choices) for key, choices in value.items()}))
 
 
-def _sampler(value: Any) -> dict[str, Any]:
+def _convert_sampler(value: Any) -> dict[str, Any]:
     table: dict[str, Any] = SCHEMA.dump(SCHEMA.convert(Sampler, value, Where(SOURCE, "sampler")), Sampler)
     return table
 
 
-def _param(name: str, doc: str, convert: Any) -> Param[Any]:
-    return Param(Params._dummy(), name, doc, typeConverter=convert)
-
-
 class _SearchParams(Params):
-    """What says how to search."""
+    """Params shared by the search and its fitted model."""
 
-    space = _param(
-        "space", 'keys of a configuration with the values to try, as {"optimizer.lr": [0.001, 0.01]}', _space
+    space = declare_param(
+        "space", 'values to try for each configuration key, such as {"optimizer.lr": [0.001, 0.01]}', _convert_space
     )
-    sampler = _param("sampler", 'the algorithm, its name or its table; "asha" where not set', _sampler)
-    monitor = _param("monitor", "the figure that trials are compared by, as val_auc", TypeConverters.toString)
-    mode = _param("mode", 'whether "min" or "max" of it is better; "auto" knows most', TypeConverters.toString)
-    parallelism = _param("parallelism", "trials at a time; as many as fit where not set", TypeConverters.toInt)
-    ensemble = _param("ensemble", "how many of the best trials make the model", TypeConverters.toInt)
-    folder = _param("folder", "where records are kept, from which a search goes on", TypeConverters.toString)
+    sampler = declare_param("sampler", 'a search algorithm, its name or a dict; defaults to "asha"', _convert_sampler)
+    monitor = declare_param("monitor", "metric that ranks the trials, such as val_auc", TypeConverters.toString)
+    mode = declare_param(
+        "mode", '"min", "max", or "auto" to infer the direction from the metric', TypeConverters.toString
+    )
+    parallelism = declare_param(
+        "parallelism", "number of concurrent trials; defaults to filling all task slots", TypeConverters.toInt
+    )
+    ensemble = declare_param("ensemble", "number of best trials to combine into the final model", TypeConverters.toInt)
+    folder = declare_param(
+        "folder", "folder for trial records, from which a search can resume", TypeConverters.toString
+    )
 
 
 with_getters(_SearchParams)
 
 
 @with_setters
-class NeuralNetworkSearch(_SearchParams, Stored, Estimator["NeuralNetworkSearchModel"]):
-    """Trains a NeuralNetworkClassifier or NeuralNetworkRegressor with many settings, and keeps the best model.
+class NeuralNetworkSearch(_SearchParams, PersistentStage, Estimator["NeuralNetworkSearchModel"]):
+    """Tune a `NeuralNetworkClassifier` or `NeuralNetworkRegressor` and keep the best model.
 
-    The data are prepared once, and trials run side by side on the slots of the application: each with one worker, or
-    with the estimator's `numWorkers`. `sparkdl.tuning.search` describes the params.
+    The data is prepared once for all trials. Trials run concurrently, each with one worker unless the estimator sets
+    `numWorkers`. `fit` raises TrainingError if every trial fails.
 
-    Errors of `fit`: those of the estimator; TrainingError where all trials fail.
+    Args:
+        estimator: The estimator to tune.
+        space: Values to try for each configuration key, such as `{"optimizer.lr": [0.001, 0.01]}`.
+        sampler: Search algorithm object, name or dict. Defaults to "asha".
+        monitor: Metric that ranks the trials, such as "val_auc".
+        mode: "min", "max", or "auto" to infer the direction from the metric.
+        parallelism: Number of concurrent trials. Defaults to filling all task slots.
+        ensemble: Number of best trials to combine into the final model.
+        folder: Folder for trial records, from which an interrupted search resumes.
     """
 
     __module__ = "sparkdl.ml"
@@ -81,7 +94,7 @@ class NeuralNetworkSearch(_SearchParams, Stored, Estimator["NeuralNetworkSearchM
         *,
         estimator: NetworkEstimator | None = None,
         space: Mapping[str, Any] | None = None,
-        sampler: Any = None,
+        sampler: Sampler | NameOrDict | None = None,
         monitor: str | None = None,
         mode: str | None = None,
         parallelism: int | None = None,
@@ -93,11 +106,11 @@ class NeuralNetworkSearch(_SearchParams, Stored, Estimator["NeuralNetworkSearchM
         self.setParams(**{name: value for name, value in self._input_kwargs.items() if name != "estimator"})
 
     def setParams(self, **params: Any) -> Self:
-        """Sets any of the constructor's params but the estimator; None leaves one as it is."""
+        """Set any constructor param except `estimator` and return this search. None leaves a param unchanged."""
         return self._set(**{name: value for name, value in params.items() if value is not None})
 
-    def copy(self, extra: Any = None) -> Self:
-        """A copy, also of the estimator, whose params `extra` may hold too."""
+    def copy(self, extra: dict[Param[Any], Any] | None = None) -> Self:
+        """Return a copy of the search and its estimator. `extra` may override params of either."""
         new = super().copy({param: value for param, value in (extra or {}).items() if param.parent == self.uid})
         new.estimator = None if self.estimator is None else self.estimator.copy(extra)
         return new
@@ -105,24 +118,28 @@ class NeuralNetworkSearch(_SearchParams, Stored, Estimator["NeuralNetworkSearchM
     def _fit(self, dataset: DataFrame) -> NeuralNetworkSearchModel:
         estimator, started = self.estimator, time.monotonic()
         if estimator is None or not self.isSet("space"):
-            raise ConfigError("NeuralNetworkSearch needs an estimator, and a space of settings to try.")
-        said: dict[str, Any] = {param.name: value for param, value in self.extractParamMap().items()}
-        said["space"] = read_space(said["space"], Where(SOURCE, "space")).distributions
-        if "sampler" in said:
-            said["sampler"] = SCHEMA.convert(Sampler, said["sampler"], Where(SOURCE, "sampler"))
-        if "parallelism" in said:
-            said["slots"] = said.pop("parallelism")
-        with estimator.given(dataset) as given:
-            found = search(dataset, **{**given, "workers": given["workers"] or 1}, **said)
-        best = estimator.modelled(found.model, {"searching": time.monotonic() - started})
-        model = NeuralNetworkSearchModel(best, found.results.to_dict("records"), found.to_toml())
+            raise ConfigError("NeuralNetworkSearch requires both estimator and space. Pass them to the constructor.")
+        options: dict[str, Any] = {param.name: value for param, value in self.extractParamMap().items()}
+        options["space"] = read_space(options["space"], Where(SOURCE, "space")).distributions
+        if "sampler" in options:
+            options["sampler"] = SCHEMA.convert(Sampler, options["sampler"], Where(SOURCE, "sampler"))
+        if "parallelism" in options:
+            options["slots"] = options.pop("parallelism")
+        dataset = match_param_columns(estimator, dataset)
+        with estimator.prepare_fit(dataset) as arguments:
+            result = search(dataset, **{**arguments, "workers": arguments["workers"] or 1}, **options)
+        best = estimator.wrap_model(result.model, {"searching": time.monotonic() - started})
+        model = NeuralNetworkSearchModel(best, result.results.to_dict("records"), result.to_toml())
         return self._copyValues(model._resetUid(self.uid))
 
 
-class NeuralNetworkSearchModel(_SearchParams, Stored, Model):
-    """What `NeuralNetworkSearch.fit` returns. bestModel: the stage that transforms.
+class NeuralNetworkSearchModel(_SearchParams, PersistentStage, Model):
+    """Model fitted by `NeuralNetworkSearch`.
 
-    trials: a record for each trial, the best first. bestSettings: those of the best one, as a configuration has them.
+    Attributes:
+        bestModel: The fitted model that `transform` applies.
+        trials: Hyperparameters and metrics of each trial, best first.
+        bestSettings: The best trial's hyperparameters as TOML.
     """
 
     __module__ = "sparkdl.ml"
@@ -133,8 +150,8 @@ class NeuralNetworkSearchModel(_SearchParams, Stored, Model):
         super().__init__()
         self.bestModel, self.trials, self.bestSettings = bestModel, list(trials), str(bestSettings)
 
-    def copy(self, extra: Any = None) -> Self:
-        """A copy, also of the best model, whose params `extra` may hold too."""
+    def copy(self, extra: dict[Param[Any], Any] | None = None) -> Self:
+        """Return a copy of this stage and its best model. `extra` may override params of either."""
         new = super().copy({param: value for param, value in (extra or {}).items() if param.parent == self.uid})
         new.bestModel = None if self.bestModel is None else self.bestModel.copy(extra)
         return new

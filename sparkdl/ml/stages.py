@@ -1,4 +1,4 @@
-"""What the estimators for classes and for values have in common, and their models."""
+"""Base classes of the Spark ML estimators and their models."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ import math
 from abc import abstractmethod
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any, ClassVar
 
+import numpy as np
 import pyarrow as pa
 from pyspark.ml.linalg import Vector
 from pyspark.ml.util import MLReadable, MLWritable
@@ -15,96 +17,159 @@ from pyspark.sql import DataFrame
 
 from sparkdl.api import TrainedModel, fit
 from sparkdl.api.inference.scoring import Outputs, Scorer
-from sparkdl.errors import ConfigError
+from sparkdl.api.inference.spark import select_inputs, transform
+from sparkdl.api.sources import is_spark_frame
+from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs
-from sparkdl.ml.arguments import arguments, weights_of
-from sparkdl.ml.params import FitParams, NetworkParams
-from sparkdl.ml.storing import StageReader, StageWriter
+from sparkdl.ml.arguments import build_fit_arguments, match_param_columns, open_initial_model
+from sparkdl.ml.params import FitParams, NetworkParams, get_param_values, list_feature_columns
+from sparkdl.ml.persistence import StageReader, StageWriter
 from sparkdl.ml.summary import Stopwatch, TrainingSummary
 from sparkdl.nn import Loss
 
-__all__ = ["NetworkEstimator", "NetworkModel", "Stored"]
+__all__ = ["NetworkEstimator", "NetworkModel", "PersistentStage"]
 
 
-class Stored(MLReadable[Any], MLWritable):
-    """A stage that is saved and loaded as Spark ML's are. nested: attributes that hold stages within this one."""
+class PersistentStage(MLReadable[Any], MLWritable):
+    """Mixin for Spark ML persistence. `nested` names the attributes that hold other stages."""
 
     nested: ClassVar[tuple[str, ...]] = ()
 
     def write(self) -> StageWriter:
-        """Returns what saves it: `write().overwrite().save(path)`."""
+        """Return an MLWriter for this stage, as in `write().overwrite().save(path)`."""
         return StageWriter(self)
 
     @classmethod
     def read(cls) -> StageReader[Any]:
-        """Returns what loads it; `load(path)` is short for `read().load(path)`."""
+        """Return an MLReader for this class. `load(path)` is short for `read().load(path)`."""
         return StageReader(cls)
 
 
-class NetworkEstimator(NetworkParams, FitParams, Stored):
-    """Base of the estimators. Several threads may fit the same one at a time."""
+class NetworkEstimator(NetworkParams, FitParams, PersistentStage):
+    """Base class of the classifier and the regressor. Several threads may call `fit` at once."""
 
     @abstractmethod
-    def begun(self) -> tuple[Any, Loss | None]:
-        """An empty model of the kind that it trains, and the loss where none is set."""
+    def create_model(self) -> tuple[Any, Loss | None]:
+        """Return an empty Spark ML model of the matching class, and the default loss (None for classification)."""
 
     def _fit(self, dataset: DataFrame) -> Any:
-        watch = Stopwatch()
-        with self.given(dataset) as given:
-            trained = fit(dataset, **given | {"callbacks": [watch, *given["callbacks"]]})
-        watch.phase("")
-        return self.modelled(trained, watch.seconds)
+        stopwatch, dataset = Stopwatch(), match_param_columns(self, dataset)
+        with self.prepare_fit(dataset) as arguments:
+            trained = fit(dataset, **arguments | {"callbacks": [stopwatch, *arguments["callbacks"]]})
+        stopwatch.phase("")
+        return self.wrap_model(trained, stopwatch.seconds)
 
     @contextmanager
-    def given(self, dataset: DataFrame) -> Iterator[dict[str, Any]]:
-        """The arguments of `sparkdl.fit` that the params stand for, while the context is open."""
-        found = arguments(self, dataset, self.begun()[1])
-        start = self.getOrDefault("initialModel") if self.isDefined("initialModel") else found["weights"]
-        with weights_of(start) as weights:
-            yield found | {"weights": weights}
+    def prepare_fit(self, dataset: DataFrame) -> Iterator[dict[str, Any]]:
+        """Translate the params to arguments of `sparkdl.fit`.
 
-    def modelled(self, trained: TrainedModel, seconds: Mapping[str, float]) -> Any:
-        """A trained model as a stage that has the params of this one."""
-        model = self.begun()[0]
+        Args:
+            dataset: Training data, whose schema determines the default network.
+
+        Yields:
+            Keyword arguments. They may refer to temporary files that exist until the context exits.
+        """
+        arguments = build_fit_arguments(self, dataset, self.create_model()[1])
+        with open_initial_model(get_param_values(self).get("initialModel", arguments["weights"])) as weights:
+            yield arguments | {"weights": weights}
+
+    def wrap_model(self, trained: TrainedModel, seconds: Mapping[str, float]) -> Any:
+        """Wrap a trained model as a pipeline stage.
+
+        Args:
+            trained: Result of `sparkdl.fit`.
+            seconds: Duration of each phase of the fit, for the training summary.
+
+        Returns:
+            A Spark ML model with this estimator's uid and params.
+        """
+        model = self.create_model()[0]
         model.trained, model.summary = trained, TrainingSummary(trained.history, seconds, trained.stop_reason)
         return self._copyValues(model._resetUid(self.uid))
 
 
-class NetworkModel(NetworkParams, Stored):
-    """Base of the models. trained: the model as the rest of sparkdl has it. summary: how it came about."""
+class NetworkModel(NetworkParams, PersistentStage):
+    """Base class of the fitted classification and regression models.
+
+    Attributes:
+        trained: The underlying `sparkdl.TrainedModel`.
+        summary: Metrics and timings of the fit.
+    """
 
     trained: TrainedModel
     summary: TrainingSummary
 
     @property
     def hasSummary(self) -> bool:
-        """Always: it is saved with the model."""
+        """Always True, because the training summary is saved with the model."""
         return True
 
     @property
     def numFeatures(self) -> int:
-        """Columns of a table, or numbers of an array."""
+        """Number of feature columns, or of values in a vector or array feature."""
         shape = self.trained.data.shape
         return len(shape.parts) if isinstance(shape, Inputs) else math.prod(shape)
 
     def evaluate(self, dataset: DataFrame) -> dict[str, Any]:
-        """Loss and metrics over labelled rows, each counting once."""
+        """Compute the loss and metrics. Class predictions are the most likely class, regardless of `thresholds`.
+
+        Args:
+            dataset: DataFrame with the feature and label columns, and the weight column if training used one.
+
+        Returns:
+            Values by metric name.
+        """
+        info = self.trained.data
+        if is_spark_frame(dataset):
+            dataset = select_inputs(dataset, info, info.evaluation_spec.read_columns, self._map_columns())
         return self.trained.evaluate(dataset)
 
     def predict(self, value: Vector) -> float:
-        """The prediction for one vector of features."""
-        return float(self._scored(value, "prediction"))
+        """Predict for a single row, without starting a Spark job.
 
-    def _scorer(self, outputs: Outputs) -> Scorer:
-        """With the names of the columns as they are now, which may have been set since the fit."""
-        trained = self.trained
-        return Scorer(trained.model, trained.params, trained.data, outputs)
+        Args:
+            value: Feature vector.
 
-    def _scored(self, value: Vector, name: str) -> Any:
-        """One of the outputs for one vector of features."""
+        Returns:
+            The value that `transform` would put into the prediction column.
+
+        Raises:
+            ConfigError: If the model was trained on several feature columns.
+            DataError: If the vector is invalid.
+        """
+        return float(self._score_vector(value, "prediction"))
+
+    @abstractmethod
+    def _get_outputs(self) -> Outputs:
+        """Return the output columns and decision rule that the current params select."""
+
+    def _transform(self, dataset: DataFrame) -> DataFrame:
+        return transform(dataset, self._create_scorer(self._get_outputs()), renamed=self._map_columns())
+
+    def _create_scorer(self, outputs: Outputs) -> Scorer:
+        return Scorer(self.trained.model, self.trained.params, self.trained.data, outputs)
+
+    def _map_columns(self) -> dict[str, str]:
+        """Map column names from training to the names in the current params."""
+        info, values = self.trained.data, get_param_values(self)
+        trained, current = info.scoring_spec.read_columns, list_feature_columns(self)
+        if len(current) != len(trained):
+            raise ConfigError(f"featuresCol must name one column for each of {list(trained)}; got {current}.")
+        # Columns that kept their name are matched by name, and the others in order.
+        spellings = {name.lower(): name for name in current} | {name: name for name in current}
+        kept = {name: spellings.get(name, spellings.get(name.lower())) for name in trained}
+        others = (name for name in current if name not in kept.values())
+        mapping = {name: match or next(others) for name, match in kept.items()}
+        targets = {info.spec.label: "labelCol", info.spec.weight: "weightCol"}
+        return {name: values.get(param, name) for name, param in targets.items() if name} | mapping
+
+    def _score_vector(self, value: Vector, output: str) -> Any:
         columns = self.trained.data.scoring_spec.read_columns
         if len(columns) != 1:
-            raise ConfigError(f"The features are {len(columns)} columns: use transform, on a DataFrame that has them.")
-        outputs = Outputs(raw="raw", indexed=True)
-        batch = pa.record_batch({columns[0]: pa.array([value.toArray()])})
-        return self._scorer(outputs).score(batch).field(name)[0].as_py()
+            raise ConfigError(f"This model takes {len(columns)} feature columns, not a vector. Call transform instead.")
+        outputs = replace(self._get_outputs(), prediction="prediction", probability="probability", raw="raw")
+        features = value.toArray() if hasattr(value, "toArray") else np.asarray(value, np.float64)
+        scored = self._create_scorer(outputs).score(pa.record_batch({columns[0]: pa.array([features])}))
+        if (result := scored.field(output)[0].as_py()) is None:
+            raise DataError(f"The feature vector must contain {self.numFeatures} finite numbers; got {features}.")
+        return result

@@ -1,4 +1,4 @@
-"""How a model came about: what each epoch achieved, and where the time went."""
+"""The training summary of a fitted Spark ML model."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ __all__ = ["Stopwatch", "TrainingSummary"]
 
 @dataclass(frozen=True)
 class TrainingSummary:
-    """What `model.summary` returns. Printed, it is a table of the epochs.
+    """Metrics and timings of a fit, available as `model.summary`. Prints as a table of epochs.
 
-    history: one record an epoch, `history["val_loss"]` is the list of that figure; `history.plot()` draws it.
-    seconds: how long each part of the fit took, by its name, from the call to the model. stopReason: why training
-    ended before its last epoch, None if it did not.
+    Attributes:
+        history: Metrics for each epoch. `history["val_loss"]` lists one metric, and `history.plot()` draws the curves.
+        seconds: Duration of each phase of the fit, by phase name.
+        stopReason: Why training stopped early, or None if it ran all epochs.
     """
 
     history: History
@@ -27,42 +28,42 @@ class TrainingSummary:
 
     @property
     def totalIterations(self) -> int:
-        """Epochs that were trained."""
+        """Number of completed epochs."""
         return len(self.history)
 
     @property
     def objectiveHistory(self) -> list[float]:
-        """The loss over the training rows, epoch by epoch."""
+        """Training loss of each epoch."""
         return [] if not len(self.history) else self.history["loss"]
 
     @property
     def metrics(self) -> dict[str, Any]:
-        """The figures of the last epoch."""
+        """Metrics of the last epoch."""
         return dict(self.history[-1]) if len(self.history) else {}
 
     def __repr__(self) -> str:
-        parts = [f"{name} {seconds:.1f} s" for name, seconds in self.seconds.items()]
-        return "\n".join([repr(self.history), *([", ".join(parts)] if parts else [])])
+        timings = [f"{name} {seconds:.1f} s" for name, seconds in self.seconds.items()]
+        return "\n".join([repr(self.history), *([", ".join(timings)] if timings else [])])
 
 
 class Stopwatch(Callback):
-    """Measures the parts of a fit."""
+    """Callback that measures the duration of each phase of a fit."""
 
     def __init__(self) -> None:
         self.seconds: dict[str, float] = {}
-        self._part, self._began = "preparing", time.monotonic()
+        self._phase, self._phase_start = "preparing", time.monotonic()
 
     def phase(self, name: str) -> None:
-        """The part before ends, and this one begins."""
+        """End the current phase and start the phase `name`."""
         now = time.monotonic()
-        self.seconds[self._part] = self.seconds.get(self._part, 0.0) + now - self._began
-        self._part, self._began = name, now
+        self.seconds[self._phase] = self.seconds.get(self._phase, 0.0) + now - self._phase_start
+        self._phase, self._phase_start = name, now
 
     def step_end(self, run: Run, logs: Mapping[str, Any]) -> None:
-        """The first update ends the launch of the workers."""
-        if self._part != "training":
+        """Start the "training" phase at the first optimizer step."""
+        if self._phase != "training":
             self.phase("training")
 
     def end(self, run: Run) -> None:
-        """What is left is small."""
+        """Start the "finishing" phase."""
         self.phase("finishing")

@@ -1,4 +1,4 @@
-"""Fits and their models in the trackers that people have: MLflow and TensorBoard."""
+"""Experiment tracking with MLflow and TensorBoard."""
 
 from sparkdl.tracking.mlflow_model import MlflowModel, upload_model
 from sparkdl.tracking.mlflow_run import MlflowRun

@@ -1,4 +1,4 @@
-"""Calls that training does not wait for."""
+"""A background thread for tracker calls, so that a slow server does not delay training."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import TypeVar
 
+from sparkdl.credentials import redact_text
+
 __all__ = ["Background"]
 
 log = logging.getLogger(__name__)
@@ -17,10 +19,7 @@ T = TypeVar("T")
 
 
 class Background:
-    """Makes calls one after the other on a thread of its own, which neither training nor the process's end waits for.
-
-    name: of what is called, for messages.
-    """
+    """Runs functions in submission order on a daemon thread. `name` identifies the tracker in log messages."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -28,36 +27,36 @@ class Background:
         threading.Thread(target=self._run, name=f"sparkdl-{name}", daemon=True).start()
 
     def call(self, function: Callable[[], object]) -> None:
-        """Call the function when those before it have returned. What it raises is logged."""
+        """Queue a function without waiting for it. An exception is logged as a warning."""
         self._calls.put(function)
 
     def ask(self, function: Callable[[], T], timeout_s: float) -> T:
-        """Return what the function returns, or raise what it raises. Errors: TimeoutError after timeout_s."""
-        answer: Future[T] = Future()
+        """Queue a function and wait for its result. Raise `concurrent.futures.TimeoutError` after `timeout_s`."""
+        future: Future[T] = Future()
 
-        def make() -> None:
+        def run_and_resolve() -> None:
             try:
-                answer.set_result(function())
+                future.set_result(function())
             except BaseException as e:
-                answer.set_exception(e)
+                future.set_exception(e)
 
-        self._calls.put(make)
-        return answer.result(timeout_s)
+        self._calls.put(run_and_resolve)
+        return future.result(timeout_s)
 
     def close(self, timeout_s: float) -> bool:
-        """Wait until all calls have returned; False where that takes longer."""
+        """Finish the queued calls and stop the thread. Return False if that takes longer than `timeout_s`."""
         done = threading.Event()
         self._calls.put(done.set)
-        self._calls.put(_end)
+        self._calls.put(_stop_sentinel)
         return done.wait(timeout_s)
 
     def _run(self) -> None:
-        while (function := self._calls.get()) is not _end:
+        while (function := self._calls.get()) is not _stop_sentinel:
             try:
                 function()
             except Exception as e:
-                log.warning("%s: %s", self.name, e)
+                log.warning("%s request failed: %s", self.name, redact_text(str(e)))
 
 
-def _end() -> None:
-    """Ends the thread; never called."""
+def _stop_sentinel() -> None:
+    """Sentinel that stops the background thread. It is never called."""

@@ -1,124 +1,229 @@
-"""Trained models as MLflow keeps them: the files of a model's folder, which this module loads. Nothing is pickled."""
+"""Log and load MLflow models. A logged model holds JSON, safetensors and Python source; nothing is pickled."""
 
 from __future__ import annotations
 
+import dataclasses
+import importlib
+import json
+import logging
+import sys
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from importlib import metadata, resources
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-import numpy as np
-import pyarrow as pa
-
-from sparkdl._typing import Array
+from sparkdl._compat import check_format_version
 from sparkdl.api import TrainedModel, load
+from sparkdl.credentials import redact_text
 from sparkdl.errors import ConfigError
+from sparkdl.tracking.mlflow_pyfunc import MlflowModel, build_signature, enable_csv_requests
 
-__all__ = ["MlflowModel", "experiment_of", "mlflow_client", "unusable", "upload_model"]
+if TYPE_CHECKING:
+    from mlflow import MlflowClient
 
-PROBABILITY = "probability"  # a parameter of `predict`
+__all__ = [
+    "MlflowModel",
+    "build_connection_error",
+    "create_client",
+    "ensure_experiment",
+    "ensure_registered_model",
+    "package_model",
+    "upload_model",
+]
 
+log = logging.getLogger(__name__)
 
-class MlflowModel:
-    """What `mlflow.pyfunc.load_model` returns: raw columns in, labels or values out."""
-
-    def __init__(self, model: TrainedModel) -> None:
-        self.model = model
-
-    def predict(self, rows: Any, params: Mapping[str, Any] | None = None) -> Array:
-        """rows: a pandas DataFrame with the columns of the training data, or an array of features.
-
-        params: {"probability": True} asks for the probabilities (N, K) of the classes in place of labels.
-        """
-        table = rows if isinstance(rows, np.ndarray) else pa.Table.from_pandas(rows, preserve_index=False)
-        found, classes = self.model.predict(table), self.model.classes
-        if not classes or (params or {}).get(PROBABILITY):
-            return found
-        index = found[:, 0] > 0.5 if found.shape[1] == 1 else found.argmax(axis=1)
-        labels: Array = np.array(classes)[index.astype(int)]
-        return labels
+FORMAT_VERSION = 1
+MANIFEST = "mlflow.json"  # stored next to model.json, with the format version and the modules of custom classes
+SCORING_REQUIREMENTS = (
+    "numba", "numpy", "pandas", "pyarrow", "safetensors", "threadpoolctl", "tqdm", "typing-extensions",
+)  # fmt: skip
+UNITY_CATALOG = "databricks-uc"
 
 
-def mlflow_client(uri: str | None, asked_by: str) -> Any:
-    """A client of MLflow's server or database at uri; of None, of the one that MLflow's own settings name.
+def create_client(uri: str | None, option: str, register: str | None = None) -> Any:
+    """Create an `MlflowClient`.
 
-    Errors: ConfigError where the package is missing, saying what asked for it, or the address is none.
+    Args:
+        uri: Server or database for both tracking and the registry. None uses MLflow's own configuration.
+            "databricks-uc" tracks in the Databricks workspace and registers in Unity Catalog.
+        option: Configuration key that enabled MLflow, for error messages.
+        register: Name of the model that will be registered, to validate it before training.
+
+    Raises:
+        ConfigError: If MLflow is not installed, or the URI or name is invalid.
     """
     try:
         import mlflow
     except ImportError as e:
-        raise ConfigError(f"{asked_by} needs the package mlflow: pip install 'sparkdl-train[mlflow]'.") from e
+        raise ConfigError(f"{option} needs the package mlflow: pip install 'sparkdl-train[mlflow]'.") from e
+    tracking_uri = uri
+    if uri is not None and uri.startswith(UNITY_CATALOG):
+        tracking_uri = "databricks" + uri.removeprefix(UNITY_CATALOG)
+        if register is not None and register.count(".") != 2:
+            raise ConfigError(f"A Unity Catalog model name must have the form catalog.schema.model; got {register!r}.")
     try:
-        return mlflow.MlflowClient(uri, uri)
+        return mlflow.MlflowClient(tracking_uri, uri)
     except Exception as e:
-        raise unusable(uri, e) from e
+        raise build_connection_error(uri, e) from e
 
 
-def unusable(uri: str | None, reason: object) -> ConfigError:
-    """The error that MLflow cannot be used, without the password that an address may hold."""
-    start, at, place = str(uri).rpartition("@")
-    shown = f"{start.partition('://')[0]}://...@{place}" if at else place
+def build_connection_error(uri: str | None, reason: object) -> ConfigError:
+    """Build the error for an unreachable MLflow server, with credentials removed from the URI."""
+    prefix, at, location = (uri or "its default tracking URI").rpartition("@")
+    safe_uri = redact_text(f"{prefix.partition('://')[0]}://...@{location}" if at else location)
     return ConfigError(
-        f"MLflow cannot be used at {shown}: {type(reason).__name__}. Is the address right, and is it up?"
+        f"MLflow cannot be used at {safe_uri}: {type(reason).__name__}. Check the URI and that the server is running."
     )
 
 
-def experiment_of(client: Any, name: str) -> str:
-    """The id of an experiment, created if it is new; another fit may create it at the same time. Errors: MLflow's."""
-    found = client.get_experiment_by_name(name)
-    if found is None:
+def ensure_experiment(client: Any, name: str) -> str:
+    """Return an experiment's ID, creating the experiment if necessary. Safe for concurrent fits."""
+    if str(client.tracking_uri).startswith("databricks") and not name.startswith("/"):
+        name = f"/Shared/{name}"  # Databricks requires an absolute workspace path
+    experiment = client.get_experiment_by_name(name)
+    if experiment is None:
         try:
             return str(client.create_experiment(name))
         except Exception:
-            found = client.get_experiment_by_name(name)
-            if found is None:
+            experiment = client.get_experiment_by_name(name)
+            if experiment is None:
                 raise
-    return str(found.experiment_id)
+    return str(experiment.experiment_id)
 
 
-def upload_model(client: Any, run_id: str, model: TrainedModel, register: str | None = None) -> str | None:
-    """Add a model to a run, and to the registry under the name `register`. Returns its number there.
+def ensure_registered_model(client: Any, name: str) -> None:
+    """Create a registered model unless it exists. Unity Catalog does not support searching for one by name."""
+    from mlflow.exceptions import MlflowException
 
-    `mlflow.pyfunc.load_model` and `spark_udf` take it. Errors: MLflow's own.
+    with suppress(MlflowException):  # look first, because the owner of a model may lack the right to create models
+        client.get_registered_model(name)
+        return
+    try:
+        client.create_registered_model(name)
+    except MlflowException as e:
+        if e.error_code not in ("RESOURCE_ALREADY_EXISTS", "ALREADY_EXISTS"):
+            raise
+
+
+def upload_model(
+    client: MlflowClient,
+    run_id: str,
+    model: TrainedModel,
+    register: str | None = None,
+    *,
+    tags: Mapping[str, str] | None = None,
+) -> str | None:
+    """Log a model to an MLflow run, with its signature and the source code needed to load it.
+
+    Args:
+        client: MLflow client.
+        run_id: Run that the model belongs to.
+        model: The trained model.
+        register: Name of a registered model to add a version to.
+        tags: Tags for that model version.
+
+    Returns:
+        The new version number, or None if `register` is None.
+
+    Raises:
+        mlflow.MlflowException: If MLflow rejects a request.
     """
-    from mlflow import pyfunc
-    from mlflow.models import Model
-
     experiment = client.get_run(run_id).info.experiment_id
     logged = client.create_logged_model(experiment, name="model", source_run_id=run_id)
     with tempfile.TemporaryDirectory() as folder:
-        files, packed = Path(folder, "files"), Path(folder, "packed")
-        files.mkdir()
-        for name, content in model.files().items():
-            (files / name).write_bytes(content)
-        pyfunc.save_model(
-            packed,
-            loader_module=__name__,
-            data_path=str(files),
-            signature=_signature(model),
-            mlflow_model=Model(run_id=run_id, model_id=logged.model_id),
-            pip_requirements=["sparkdl-train"],
-        )
-        client.log_model_artifacts(logged.model_id, str(packed))
+        client.log_model_artifacts(logged.model_id, str(package_model(model, Path(folder), run_id, logged.model_id)))
     client.finalize_logged_model(logged.model_id, "READY")
     if register is None:
         return None
-    if not client.search_registered_models(f"name = '{register}'"):
-        client.create_registered_model(register)
-    version = client.create_model_version(register, logged.artifact_location, run_id, model_id=logged.model_id)
-    return str(version.version)
+    ensure_registered_model(client, register)
+    source = logged.artifact_location
+    return str(
+        client.create_model_version(register, source, run_id, dict(tags or {}), model_id=logged.model_id).version
+    )
 
 
-def _signature(model: TrainedModel) -> Any:
-    """The columns by name, of any type: MLflow would refuse whole numbers with gaps, which pandas has as floats."""
-    from mlflow.models import ModelSignature
-    from mlflow.types import ColSpec, ParamSchema, ParamSpec, Schema
-    from mlflow.types.schema import AnyType
+def package_model(model: TrainedModel, folder: Path, run_id: str | None = None, model_id: str | None = None) -> Path:
+    """Write a pyfunc model below the scratch `folder` and return its path."""
+    from mlflow import pyfunc
+    from mlflow.models import Model
 
-    inputs = Schema([ColSpec(AnyType(), name) for name in model.data.scoring_spec.read_columns])
-    return ModelSignature(inputs, None, ParamSchema([ParamSpec(PROBABILITY, "boolean", False)]))
+    files, code, packaged = folder / "files", folder / "code", folder / "model"
+    files.mkdir(parents=True)
+    modules = _list_custom_modules(model)
+    manifest = json.dumps({"format_version": FORMAT_VERSION, "modules": modules}).encode()
+    for name, content in (model.files() | {MANIFEST: manifest}).items():
+        (files / name).write_bytes(content)
+    code.mkdir()
+    for package in {"sparkdl", *(name.partition(".")[0] for name in modules)}:
+        module: Any = sys.modules[package]
+        if hasattr(module, "__path__"):
+            _copy_sources(resources.files(package), code / package, with_data=package == "sparkdl")
+        else:
+            (code / f"{package}.py").write_bytes(module.__loader__.get_data(module.__file__))
+    pyfunc.save_model(
+        packaged,
+        loader_module=__name__,
+        data_path=str(files),
+        code_paths=sorted(map(str, code.iterdir())),
+        signature=build_signature(model),
+        mlflow_model=Model(run_id=run_id, model_id=model_id),
+        pip_requirements=list(_pin_requirements(model)),
+    )
+    return packaged
+
+
+def _copy_sources(package: Any, target: Path, with_data: bool) -> None:
+    """Copy a package from a folder or zip file. Data files of users' packages may hold secrets and are left out."""
+    target.mkdir()
+    for entry in package.iterdir():
+        if entry.is_dir():
+            if entry.name.isidentifier() and entry.name != "__pycache__":
+                _copy_sources(entry, target / entry.name, with_data)
+        elif with_data or entry.name.endswith(".py"):
+            (target / entry.name).write_bytes(entry.read_bytes())
+
+
+def _list_custom_modules(model: TrainedModel) -> list[str]:
+    """List the importable modules that define the model's custom layers and losses."""
+    modules = set()
+    for cls in set(_find_dataclasses((model.model.net, model.model.loss))):
+        if cls.__module__ == "__main__" or not getattr(sys.modules.get(cls.__module__), "__file__", None):
+            log.warning(
+                "The MLflow model does not include the class %s, because it is defined in a script or notebook. Move "
+                "it to a module, or define it again before loading the model.",
+                cls.__name__,
+            )
+        elif cls.__module__.partition(".")[0] != "sparkdl":
+            modules.add(cls.__module__)
+    return sorted(modules)
+
+
+def _find_dataclasses(value: Any) -> Iterator[type]:
+    if dataclasses.is_dataclass(type(value)):
+        yield type(value)
+        value = [getattr(value, field.name, None) for field in dataclasses.fields(value)]
+    if isinstance(value, Mapping | list | tuple):
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from _find_dataclasses(item)
+
+
+def _pin_requirements(model: TrainedModel) -> Iterator[str]:
+    for name in (*SCORING_REQUIREMENTS, *(["pillow"] if model.data.spec.image != "none" else [])):
+        try:
+            yield f"{name}=={metadata.version(name)}"
+        except metadata.PackageNotFoundError:
+            yield name
 
 
 def _load_pyfunc(path: str) -> MlflowModel:
-    """MLflow calls this by name."""
+    """Load a logged model. Logged models refer to this function by module and name, so it must not move."""
+    manifest_path = Path(path, MANIFEST)
+    manifest = json.loads(manifest_path.read_bytes()) if manifest_path.exists() else {}
+    check_format_version(manifest, FORMAT_VERSION, str(manifest_path))
+    for module in manifest.get("modules", ()):
+        importlib.import_module(module)
+    enable_csv_requests()
     return MlflowModel(load(path))

@@ -1,9 +1,10 @@
-"""A fit as a run of MLflow: settings, figures as they come, how it ended, and its model."""
+"""A callback that logs training to an MLflow run."""
 
 from __future__ import annotations
 
 import logging
 import math
+import re
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -11,9 +12,10 @@ from functools import partial
 from typing import Any
 
 from sparkdl.api import TrainedModel
+from sparkdl.credentials import redact, redact_text
 from sparkdl.errors import InvalidValueError
 from sparkdl.tracking.background import Background
-from sparkdl.tracking.mlflow_model import experiment_of, mlflow_client, unusable, upload_model
+from sparkdl.tracking.mlflow_model import build_connection_error, create_client, ensure_experiment, upload_model
 from sparkdl.tracking.trackers import Tracker
 from sparkdl.train import INTERRUPTED
 from sparkdl.train.callbacks.base import Logs
@@ -23,26 +25,31 @@ __all__ = ["MlflowRun"]
 
 log = logging.getLogger(__name__)
 
-SOURCE = "mlflow.source.name"
-BATCH = 100  # parameters or figures in one message
-START_S = CLOSE_S = 60.0  # that the beginning and the end of a fit wait for MLflow
-MOST_TEXT = 500  # characters of a parameter that every version of MLflow takes
+SOURCE_TAG = "mlflow.source.name"
+BATCH_SIZE = 100  # parameters or metrics per request
+START_TIMEOUT_S = CLOSE_TIMEOUT_S = 60.0  # longest wait for MLflow at the start and the end of a fit
+MAX_VALUE_LENGTH = 500  # longest parameter value that every MLflow version accepts
 
 
 @dataclass
 class MlflowRun(Tracker):
-    """Writes a fit to MLflow, whose server or database is at `uri`; None takes the one of MLflow's own settings.
+    """Callback that logs hyperparameters, metrics and the final status of each fit to an MLflow run.
 
-    Each fit is a run of `experiment`, which is created if it is new. Its parameters are the settings of the fit, its
-    metrics the figures of each epoch, with the epoch as their step, and of updates the last one's every `interval_s`
-    seconds. A fit that goes on from a checkpoint goes on with its run. `log_model` adds the model, and with `register`
-    a version of that registered model.
+    A fit that resumes from a checkpoint continues its run. If MLflow is unreachable at the start, `fit` raises
+    ConfigError. Later failures only log a warning, and the affected metrics are sent again with the next ones.
 
-    MLflow that cannot be reached before the first update is an error. Training does not wait for it after that: what it
-    did not take is offered again with the next figures, and a warning says so.
+    Args:
+        uri: Tracking server or database, or "databricks-uc" for Unity Catalog. None uses MLflow's configuration.
+        experiment: Name of the experiment, which is created if necessary.
+        name: Name of the run.
+        register: Registered model to which `log_model` adds a version.
+        interval_s: Minimum seconds between logs of per-step metrics. Epoch metrics are always logged.
+
+    Attributes:
+        run_id: ID of the most recent run, or None before the first fit.
     """
 
-    uri: str | None = None
+    uri: str | None = field(default=None, repr=False)  # may contain a password
     experiment: str = "sparkdl"
     name: str | None = None
     register: str | None = None
@@ -52,131 +59,150 @@ class MlflowRun(Tracker):
     def __post_init__(self) -> None:
         self._client: Any = None
         self._background: Background | None = None
-        self._owed: list[Any] = []  # figures that MLflow does not have yet; the background's alone during a fit
-        self._noted = 0.0
+        self._pending: list[Any] = []  # unsent metrics; only the background thread uses this during a fit
+        self._last_logged = 0.0
 
     def begin(self, run: Run) -> None:
-        """Errors: ConfigError where MLflow is missing or cannot be reached."""
-        self._client, self.run_id, self._owed = mlflow_client(self.uri, "tracking.mlflow"), None, []
-        self._noted = time.monotonic()
+        """Connect to MLflow and start a run. Raise ConfigError if MLflow is missing or unreachable."""
+        self._client, self.run_id, self._pending = create_client(self.uri, "tracking.mlflow", self.register), None, []
+        self._last_logged = time.monotonic()
         if not run.step:
             self._start(run)
 
     def resumed(self, run: Run) -> None:
-        """Go on with the run of the checkpoint, if MLflow still has it."""
+        """Continue the checkpoint's MLflow run, or start a new one if it was deleted."""
         self._start(run)
 
     def step_end(self, run: Run, logs: Logs) -> None:
-        """Figures of the update, now and then."""
-        if time.monotonic() - self._noted >= self.interval_s:
-            self._note({f"update_{name}": value for name, value in logs.items()}, run.step)
+        """Log the step's metrics, at most once per `interval_s`."""
+        if time.monotonic() - self._last_logged >= self.interval_s:
+            self._queue_metrics({f"update_{name}": value for name, value in logs.items()}, run.step)
 
     def epoch_end(self, run: Run, logs: Logs) -> None:
-        """All figures of the epoch that are numbers."""
-        self._note({name: value for name, value in logs.items() if name != "epoch"}, run.epoch)
+        """Log the epoch's numeric metrics, with the epoch number as the MLflow step."""
+        self._queue_metrics({name: value for name, value in logs.items() if name != "epoch"}, run.epoch)
 
     def end(self, run: Run) -> None:
-        """Say why training has ended."""
+        """End the MLflow run and tag it with the stop reason."""
         self._close("KILLED" if run.stop_reason == INTERRUPTED else "FINISHED", "stop_reason", run.stop_reason)
 
     def failed(self, run: Run, error: BaseException) -> None:
-        """Say what went wrong."""
+        """Mark the MLflow run as failed and tag it with the error."""
         self._close("FAILED", "error", f"{type(error).__name__}: {error}")
 
     def state(self) -> dict[str, Any]:
-        """The run that a resumed fit goes on with."""
+        """Return the run ID for storage in checkpoints."""
         return {"run_id": self.run_id}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Take that run over."""
+        """Restore the run ID from a checkpoint."""
         self.run_id = state.get("run_id")
 
-    def log_figures(self, figures: Mapping[str, Any]) -> None:
-        """Add figures to the run of the last fit, such as those of a test. Errors: as `log_model`."""
-        self._client.log_batch(self._known_run(), _metrics(figures, 0))
+    def log_metrics(self, figures: Mapping[str, Any]) -> None:
+        """Log additional metrics, such as test results, to the most recent run.
+
+        Args:
+            figures: Metric values by name. Values that are not finite numbers are ignored.
+
+        Raises:
+            ValueError: If this tracker has not been used in a fit.
+        """
+        run_id = self._require_run_id()
+        self._client.log_batch(run_id, _to_mlflow_metrics(figures, 0))
 
     def log_model(self, model: TrainedModel) -> str | None:
-        """Add the model to the run of the last fit. Returns its number in the registry, if it is registered.
+        """Log a model to the most recent run, as `runs:/<run_id>/model`.
 
-        `mlflow.pyfunc.load_model(f"runs:/{run_id}/model")` loads it. Errors: ValueError before a fit; MLflow's own.
+        Args:
+            model: The trained model.
+
+        Returns:
+            The new registry version number, or None if `register` is not set.
+
+        Raises:
+            ValueError: If this tracker has not been used in a fit.
         """
-        return upload_model(self._client, self._known_run(), model, self.register)
+        return upload_model(self._client, self._require_run_id(), model, self.register)
 
     def conclude(self, figures: Mapping[str, Any], model: TrainedModel) -> None:
-        """Both of it; what fails is a warning, since the model is trained and saved."""
+        """Log the final metrics and the model. A failure is only a warning, because the job has already saved the
+        model.
+        """
         try:
-            self.log_figures(figures)
+            self.log_metrics(figures)
             self.log_model(model)
         except Exception as e:
-            log.warning("MLflow does not have the model: %s", e)
+            log.warning("Could not log the model to MLflow: %s", redact_text(str(e)))
 
-    def _known_run(self) -> str:
+    def _require_run_id(self) -> str:
         if self.run_id is None:
-            raise InvalidValueError(
-                "There is no run of MLflow yet. Pass this object to fit as one of its callbacks first."
-            )
+            raise InvalidValueError("This tracker has no MLflow run yet. Pass it to fit(callbacks=[...]) first.")
         return self.run_id
 
     def _start(self, run: Run) -> None:
-        """Have a run, and a thread that writes to it. MLflow itself would try for many minutes to reach a server."""
+        """Start the background thread and open a run, with a timeout because MLflow retries for many minutes."""
         self._background = Background("MLflow")
         try:
-            self.run_id = self._background.ask(partial(self._run_for, run.settings, self.run_id), START_S)
+            self.run_id = self._background.ask(partial(self._open_run, run.settings, self.run_id), START_TIMEOUT_S)
         except Exception as e:
-            raise unusable(self.uri, e) from e
+            raise build_connection_error(self.uri, e) from e
 
-    def _run_for(self, settings: Mapping[str, Any], known: str | None) -> str:
-        """The id of the known run, if MLflow still has it, else of a new one with these settings."""
+    def _open_run(self, settings: Mapping[str, Any], previous_id: str | None) -> str:
+        """Reopen the run `previous_id` if possible, otherwise create a run with these settings. Return its ID."""
         from mlflow.entities import Param
 
         try:
-            if known is not None:
-                self._client.update_run(known, status="RUNNING")
-                return known
+            if previous_id is not None:
+                self._client.update_run(previous_id, status="RUNNING")
+                return previous_id
         except Exception as e:
-            log.warning("a new run takes the place of MLflow's run %s: %s", known, e)
-        made = self._client.create_run(
-            experiment_of(self._client, self.experiment), run_name=self.name, tags={SOURCE: "sparkdl"}
+            log.warning("Cannot resume MLflow run %s, so starting a new one: %s", previous_id, redact_text(str(e)))
+        new_run = self._client.create_run(
+            ensure_experiment(self._client, self.experiment), run_name=self.name, tags={SOURCE_TAG: "sparkdl"}
         )
-        given = {_key(name): value for name, value in settings.items() if value not in (None, [], {})}
-        params = [Param(name, str(value)[:MOST_TEXT]) for name, value in given.items()]
-        for at in range(0, len(params), BATCH):
-            self._client.log_batch(made.info.run_id, params=params[at : at + BATCH])
-        return str(made.info.run_id)
+        nonempty = {
+            _sanitize_key(name): value for name, value in redact(settings).items() if value not in (None, [], {})
+        }
+        params = [Param(name, str(value)[:MAX_VALUE_LENGTH]) for name, value in nonempty.items()]
+        for at in range(0, len(params), BATCH_SIZE):
+            self._client.log_batch(new_run.info.run_id, params=params[at : at + BATCH_SIZE])
+        return str(new_run.info.run_id)
 
-    def _note(self, figures: Mapping[str, Any], step: int) -> None:
-        self._noted = time.monotonic()
+    def _queue_metrics(self, metrics: Mapping[str, Any], step: int) -> None:
+        self._last_logged = time.monotonic()
         if self._background is not None:
-            self._background.call(partial(self._send, _metrics(figures, step)))
+            self._background.call(partial(self._send, _to_mlflow_metrics(metrics, step)))
 
     def _send(self, metrics: list[Any]) -> None:
-        self._owed += metrics
-        while self._owed:
-            self._client.log_batch(self.run_id, self._owed[:BATCH])
-            del self._owed[:BATCH]
+        self._pending += metrics
+        while self._pending:
+            self._client.log_batch(self.run_id, self._pending[:BATCH_SIZE])
+            del self._pending[:BATCH_SIZE]
 
     def _close(self, status: str, tag: str, reason: str | None) -> None:
-        """Let MLflow know how the fit has ended, as soon as it has all figures."""
+        """Send the remaining metrics and set the run's final status."""
         background, self._background = self._background, None
         if background is None:
             return
         background.call(partial(self._send, []))
         if reason:
-            background.call(partial(self._client.set_tag, self.run_id, tag, reason[:MOST_TEXT]))
+            background.call(partial(self._client.set_tag, self.run_id, tag, redact_text(reason)[:MAX_VALUE_LENGTH]))
         background.call(partial(self._client.set_terminated, self.run_id, status))
-        if not background.close(CLOSE_S):
-            log.warning("MLflow has not answered for %g s; its run %s lacks the last figures", CLOSE_S, self.run_id)
+        if not background.close(CLOSE_TIMEOUT_S):
+            log.warning(
+                "MLflow did not respond within %g s; run %s may lack its last metrics", CLOSE_TIMEOUT_S, self.run_id
+            )
 
 
-def _metrics(figures: Mapping[str, Any], step: int) -> list[Any]:
-    """The figures that are finite numbers, as MLflow takes them."""
+def _to_mlflow_metrics(values: Mapping[str, Any], step: int) -> list[Any]:
+    """Convert the finite numeric values to MLflow `Metric` objects."""
     from mlflow.entities import Metric
 
     now = int(time.time() * 1000)
-    numbers = {name: v for name, v in figures.items() if isinstance(v, int | float) and math.isfinite(v)}
+    numbers = {name: v for name, v in values.items() if isinstance(v, int | float) and math.isfinite(v)}
     return [Metric(name, float(value), now, step) for name, value in numbers.items()]
 
 
-def _key(name: str) -> str:
-    """A setting's key without the brackets that MLflow refuses: `model.net.layers[0].units` with `.0`."""
-    return name.replace("[", ".").replace("]", "")
+def _sanitize_key(name: str) -> str:
+    """Replace characters that MLflow rejects in keys: `layers[0].units` becomes `layers.0.units`."""
+    return re.sub(r"[^\w ./-]", "_", name.replace("[", ".").replace("]", ""))

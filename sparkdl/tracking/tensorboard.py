@@ -1,4 +1,4 @@
-"""A fit as curves in TensorBoard."""
+"""A callback that writes training metrics for TensorBoard."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from datetime import datetime
 from typing import Any
 
 from sparkdl.api import TrainedModel
+from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError
 from sparkdl.tracking.trackers import Tracker
 from sparkdl.train.callbacks.base import Logs
@@ -21,12 +22,17 @@ __all__ = ["TensorBoard"]
 
 @dataclass
 class TensorBoard(Tracker):
-    """Writes a fit's figures for TensorBoard into a new folder within `folder`, named by the time: `tensorboard
-    --logdir folder` shows all fits side by side.
+    """Callback that writes each fit's metrics to a timestamped subfolder, for `tensorboard --logdir`.
 
-    The step of every point is the number of updates so far. A figure of training and its counterpart of the validation
-    rows stand in one group, as `loss/train` and `loss/valid`. Of the updates themselves there is a point every
-    `interval_s` seconds. A fit that goes on from a checkpoint goes on in its folder.
+    The x axis counts optimizer steps. Training and validation metrics are grouped, as in `loss/train` and `loss/valid`.
+    A fit that resumes from a checkpoint continues in the same subfolder.
+
+    Args:
+        folder: Local log directory.
+        interval_s: Minimum seconds between per-step points. Epoch metrics are always written.
+
+    Attributes:
+        path: Subfolder of the most recent fit, or None before the first one.
     """
 
     folder: str
@@ -35,10 +41,10 @@ class TensorBoard(Tracker):
 
     def __post_init__(self) -> None:
         self._writer: Any = None
-        self._sent = 0.0
+        self._last_written = 0.0
 
     def begin(self, run: Run) -> None:
-        """Errors: ConfigError where the package or the folder cannot be used."""
+        """Create the log directory. Raise ConfigError if that fails or tensorboardX is not installed."""
         try:
             import tensorboardX  # noqa: F401
         except ImportError as e:
@@ -49,68 +55,69 @@ class TensorBoard(Tracker):
             os.makedirs(self.folder, exist_ok=True)
         except OSError as e:
             raise ConfigError(f"TensorBoard's folder cannot be written: {e}") from e
-        self.path, self._writer, self._sent = None, None, 0.0
+        self.path, self._writer, self._last_written = None, None, 0.0
 
     def step_end(self, run: Run, logs: Logs) -> None:
-        """Figures of the update, now and then."""
-        if time.monotonic() - self._sent >= self.interval_s:
+        """Write the step's metrics, at most once per `interval_s`."""
+        if time.monotonic() - self._last_written >= self.interval_s:
             self._write({f"update/{name}": value for name, value in logs.items()}, run)
 
     def epoch_end(self, run: Run, logs: Logs) -> None:
-        """All figures of the epoch that are numbers."""
-        figures = {name: value for name, value in logs.items() if name not in ("epoch", "step")}
-        self._write({_group(name, figures): value for name, value in figures.items()}, run)
+        """Write the epoch's numeric metrics."""
+        metrics = {name: value for name, value in logs.items() if name not in ("epoch", "step")}
+        self._write({_format_tag(name, metrics): value for name, value in metrics.items()}, run)
         self._writer.flush()
 
     def end(self, run: Run) -> None:
-        """Close the file."""
+        """Close the event file."""
         if self._writer is not None:
             self._writer.close()
 
     def failed(self, run: Run, error: BaseException) -> None:
-        """Close the file."""
+        """Close the event file after a failed fit."""
         self.end(run)
 
     def state(self) -> dict[str, Any]:
-        """The folder that a resumed fit goes on in."""
+        """Return the fit's subfolder for storage in checkpoints."""
         return {"path": self.path}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Take that folder over, if it is in this one."""
+        """Restore the fit's subfolder from a checkpoint, if it is inside `folder`."""
         path = state.get("path")
         self.path = path if path and os.path.dirname(path) == os.path.abspath(self.folder) else None
 
     def conclude(self, figures: Mapping[str, Any], model: TrainedModel) -> None:
-        """Add the figures of the test as text, since they belong to no step."""
+        """Write the final metrics as text, because they belong to no training step."""
         if self.path is not None:
-            rows = "\n".join(f"| {name} | {value:.6g} |" for name, value in figures.items() if _is_number(value))
+            rows = "\n".join(f"| {name} | {value:.6g} |" for name, value in figures.items() if _is_finite_number(value))
             with self._open(0) as writer:
                 writer.add_text("figures", f"| | |\n|---|---|\n{rows}")
 
-    def _write(self, figures: Mapping[str, Any], run: Run) -> None:
+    def _write(self, metrics: Mapping[str, Any], run: Run) -> None:
         if self._writer is None:
             if self.path is None:
-                self.path = _new_folder(self.folder)
+                self.path = _create_run_folder(self.folder)
             self._writer = self._open(run.step)
-            rows = "\n".join(f"| {name} | {value} |" for name, value in run.settings.items() if value is not None)
+            settings = redact(run.settings)
+            rows = "\n".join(f"| {name} | {value} |" for name, value in settings.items() if value is not None)
             self._writer.add_text("settings", f"| | |\n|---|---|\n{rows}")
-        self._sent = time.monotonic()
-        for name, value in figures.items():
-            if _is_number(value):
+        self._last_written = time.monotonic()
+        for name, value in metrics.items():
+            if _is_finite_number(value):
                 self._writer.add_scalar(name, value, run.step)
 
     def _open(self, step: int) -> Any:
-        """A writer; points beyond the step, of a fit that had got further than its checkpoint, are not shown.
+        """Open an event file that hides any points logged from `step` on before the fit was resumed.
 
-        Files are read in the order of their names, which the package makes of seconds alone.
+        TensorBoard reads files in name order. The default names only have a resolution of seconds, hence the suffix.
         """
         from tensorboardX import SummaryWriter
 
         return SummaryWriter(self.path, purge_step=step or None, filename_suffix=f".{time.time_ns()}")
 
 
-def _new_folder(parent: str) -> str:
-    """A folder named by the time, and by a number where several fits begin at once."""
+def _create_run_folder(parent: str) -> str:
+    """Create a subfolder named after the current time, adding a number if that name is taken."""
     name, number = datetime.now().astimezone().strftime("%Y-%m-%d %H.%M.%S"), 1
     while True:
         path = os.path.join(os.path.abspath(parent), name if number == 1 else f"{name} {number}")
@@ -122,12 +129,12 @@ def _new_folder(parent: str) -> str:
             return path
 
 
-def _group(name: str, figures: Mapping[str, Any]) -> str:
-    """`val_loss` -> `loss/valid`, and `loss`, which has such a counterpart, -> `loss/train`."""
+def _format_tag(name: str, metrics: Mapping[str, Any]) -> str:
+    """Map `val_loss` to the tag `loss/valid`, and `loss` to `loss/train` if `val_loss` exists."""
     if name.startswith("val_"):
         return f"{name.removeprefix('val_')}/valid"
-    return f"{name}/train" if f"val_{name}" in figures else name
+    return f"{name}/train" if f"val_{name}" in metrics else name
 
 
-def _is_number(value: Any) -> bool:
+def _is_finite_number(value: Any) -> bool:
     return isinstance(value, int | float) and math.isfinite(value)

@@ -1,4 +1,4 @@
-"""What a job tells its trackers, besides what they hear as callbacks."""
+"""Base class of experiment trackers."""
 
 from __future__ import annotations
 
@@ -13,8 +13,13 @@ __all__ = ["Tracker"]
 
 
 class Tracker(Callback):
-    """A callback that also takes what comes after training."""
+    """A callback that also receives the final metrics and model of a training job."""
 
     @abstractmethod
     def conclude(self, figures: Mapping[str, Any], model: TrainedModel) -> None:
-        """Add the final figures, by names such as `test.accuracy`, and the model."""
+        """Record the results of a finished job.
+
+        Args:
+            figures: Final metrics by name, such as `test.accuracy`.
+            model: The trained model.
+        """

@@ -1,4 +1,4 @@
-"""The public test cases of ONNX's operators, as networks that are read and run."""
+"""Runs ONNX's operator conformance cases through `from_onnx`."""
 
 from __future__ import annotations
 
@@ -15,53 +15,52 @@ from onnx import numpy_helper
 from sparkdl._typing import Array
 from sparkdl.nn import Ctx, Layout
 from sparkdl.nn.onnx import Imported, from_onnx
-from sparkdl.nn.onnx.read import TAKERS
+from sparkdl.nn.onnx.read import CONVERTERS
 
-__all__ = ["claimed", "difference", "outputs", "refusals"]
+__all__ = ["assert_outputs_match", "claimed", "outputs", "refusals"]
 
-SEQUENCES = {"GRU", "LSTM", "RNN"}  # have their rows on the second axis
+SEQUENCES = {"GRU", "LSTM", "RNN"}  # their batch axis is axis 1
 
 
 def claimed(without: Collection[str] = ()) -> list[Any]:
-    """The cases of all operators that are read, but for the files `without`: pooling in 3-D takes seconds to make."""
+    """Collect the cases of all supported operators, except those in the ONNX test modules `without`."""
     import onnx.backend.test.case.node as cases
 
-    kinds = {kind.lower() for kind in TAKERS}
+    kinds = {kind.lower() for kind in CONVERTERS}
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         for module in pkgutil.iter_modules(cases.__path__):
             if module.name.replace("_", "") in kinds and module.name not in without:
                 importlib.import_module(f"{cases.__name__}.{module.name}")
-    found = [case for case in cases._NodeTestCases if {n.op_type for n in case.model.graph.node} <= set(TAKERS)]
+    found = [case for case in cases._NodeTestCases if {n.op_type for n in case.model.graph.node} <= set(CONVERTERS)]
     return sorted(found, key=lambda case: case.name)
 
 
 def outputs(got: Imported, x: Array) -> Array:
-    """What an imported network makes of x."""
+    """Run an imported network on x."""
     y: Array = got.net.forward(Layout(got.net.specs(got.in_shape)).tree(got.params), x, Ctx())[0]
     return y
 
 
 def refusals(case: Any) -> list[str]:
-    """Why a case is not read, each way of giving its inputs; [] where the outputs are right.
+    """Return the import errors of a case, or [] if some import succeeds. Assert that all outputs are correct.
 
-    The first input alone is the network's, and the others are weights, or all are. The whole tensor is a sample, or it
-    has rows. Raises AssertionError where outputs are wrong, whichever way.
+    The case is tried with and without a batch axis, and with later inputs as weights or as graph inputs.
     """
     kind, reasons = case.model.graph.node[0].op_type, list[str]()
     given = len(case.data_sets[0][0])
     for rows in (1, 0) if kind in SEQUENCES else (None, 0):
         for count in sorted({1, given} if given else set()):
             try:
-                difference(case, rows, count)
+                assert_outputs_match(case, rows, count)
                 return []
             except ValueError as e:
                 reasons.append(str(e))
     return reasons
 
 
-def difference(case: Any, rows: int | None, count: int) -> None:
-    """Raise AssertionError unless the network over the first `count` inputs gives what the case expects."""
+def assert_outputs_match(case: Any, rows: int | None, count: int) -> None:
+    """Import a case with its first `count` inputs as graph inputs, and assert that the outputs match."""
     model = onnx.ModelProto()
     model.CopyFrom(case.model)
     inputs, expected = ([_real(a) for a in arrays] for arrays in case.data_sets[0])
@@ -74,7 +73,7 @@ def difference(case: Any, rows: int | None, count: int) -> None:
     n = len(parts[0])
     x = parts[0] if count == 1 else np.concatenate([a.reshape(n, -1) for a in parts], axis=1)
     y = outputs(got, np.ascontiguousarray(x)).reshape(n, -1)
-    if rows == 1:  # rows come first in what the network gives
+    if rows == 1:  # imported networks are batch-first
         expected = [np.moveaxis(a, -2, 0) for a in expected]
     rtol = 1e-2 if "bfloat16" in case.name else 1e-3  # as many digits as the expected values have
     np.testing.assert_allclose(y, np.concatenate([a.reshape(n, -1) for a in expected], axis=1), rtol=rtol, atol=1e-5)

@@ -1,4 +1,4 @@
-"""Models as other tools write them, and what onnxruntime makes of them."""
+"""Build ONNX graphs in the style of other exporters and run them with ONNX Runtime."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ RNG = np.random.default_rng(12)
 
 
 def onnx_outputs(model: Any, x: Array | dict[str, Array]) -> Array:
-    """x: of a model with several inputs, each by its name."""
+    """Run a model with ONNX Runtime. For several inputs, `x` is a dict by input name."""
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads, options.log_severity_level = 1, 3
     session = onnxruntime.InferenceSession(model.SerializeToString(), options, providers=["CPUExecutionProvider"])
@@ -31,7 +31,7 @@ def close(a: Array, b: Array) -> None:
 
 
 class Foreign:
-    """A model that another tool might write: channels first, weights as it likes."""
+    """Builder for channels-first ONNX graphs with random weights."""
 
     def __init__(self, in_shape: Sequence[int | str], opset: int = 17) -> None:
         self.in_shape, self.opset = in_shape, opset

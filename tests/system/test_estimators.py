@@ -1,4 +1,4 @@
-"""The estimators by Spark ML's conventions; a Pipeline under CrossValidator is in `test_notebooks.py`."""
+"""Fitting, tuning and saving the Spark ML estimators. `test_notebooks.py` covers CrossValidator."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def points(spark: SparkSession) -> DataFrame:
 
 
 @pytest.mark.long
-def test_raw_columns_and_labels_that_are_text(income: DataFrame, tmp_path: Path) -> None:
+def test_classifier_accepts_raw_columns_and_string_labels(income: DataFrame, tmp_path: Path) -> None:
     estimator = NeuralNetworkClassifier(featuresCol=RAW, labelCol="income", network=SMALL, maxIter=2)
     model = estimator.fit(income, {estimator.predictedLabelCol: "guess"})
     assert (model.uid, model.getMaxIter(), model.labels) == (estimator.uid, 2, ("<=50K", ">50K"))
@@ -76,14 +76,14 @@ def test_raw_columns_and_labels_that_are_text(income: DataFrame, tmp_path: Path)
     accuracy = np.mean([row.guess == row.income for row in rows])
     assert model.evaluate(income)["accuracy"] == pytest.approx(accuracy)
 
-    few = model.copy().setPredictionCol("").setProbabilityCol("").setRawPredictionCol("")
-    assert few.transform(income).columns == [*income.columns, "guess"]
-    assert few.setPredictedLabelCol("").transform(income).columns == income.columns
-    sure = model.copy({model.thresholds: [1.0, 0.0]}).transform(income)
-    assert {row.guess for row in sure.collect()} == {">50K"}
-    with pytest.raises(ConfigError, match="thresholds has 3 entries; the model has 2 classes"):
+    label_only = model.copy().setPredictionCol("").setProbabilityCol("").setRawPredictionCol("")
+    assert label_only.transform(income).columns == [*income.columns, "guess"]
+    assert label_only.setPredictedLabelCol("").transform(income).columns == income.columns
+    forced = model.copy({model.thresholds: [1.0, 0.0]}).transform(income)
+    assert {row.guess for row in forced.collect()} == {">50K"}
+    with pytest.raises(ConfigError, match=r"thresholds must have one entry per class \(2\); got 3"):
         model.copy({model.thresholds: [1.0] * 3}).transform(income)
-    with pytest.raises(DataError, match="column 'guess' is in the data already"):
+    with pytest.raises(DataError, match="column 'guess' already exists"):
         model.transform(income.withColumn("guess", F.lit(1)))
 
     path = str(tmp_path / "model")
@@ -91,20 +91,20 @@ def test_raw_columns_and_labels_that_are_text(income: DataFrame, tmp_path: Path)
     with pytest.raises(ConfigError, match=r"exists. Choose another path, or save with write\(\)\.overwrite\(\)"):
         model.save(path)
     model.write().overwrite().save(f"file:{path}")
-    again = NeuralNetworkClassificationModel.load(path)
-    assert (again.uid, again.getFeaturesCol(), again.getPredictedLabelCol()) == (model.uid, RAW, "guess")
-    assert again.summary == model.summary
-    assert again.transform(income).collect() == rows
+    reloaded = NeuralNetworkClassificationModel.load(path)
+    assert (reloaded.uid, reloaded.getFeaturesCol(), reloaded.getPredictedLabelCol()) == (model.uid, RAW, "guess")
+    assert reloaded.summary == model.summary
+    assert reloaded.transform(income).collect() == rows
     with pytest.raises(ModelFormatError, match=r"holds a sparkdl\.ml\.NeuralNetworkClassificationModel, not a"):
         NeuralNetworkRegressionModel.load(path)
 
 
 @pytest.mark.long
-def test_a_regression_goes_on_from_a_model(points: DataFrame, tmp_path: Path) -> None:
-    """With weights and validation rows; vectors and arrays are the same."""
-    given: dict[str, Any] = {"labelCol": "value", "weightCol": "weight", "validationIndicatorCol": "held_out"}
+def test_regressor_warm_starts_from_initial_model(points: DataFrame, tmp_path: Path) -> None:
+    """Also covers sample weights, validation rows, and arrays in place of vectors."""
+    column_params: dict[str, Any] = {"labelCol": "value", "weightCol": "weight", "validationIndicatorCol": "held_out"}
     training = {"maxIter": 20, "optimizer": Adam(0.01), "callbacks": [EarlyStopping(patience=20)]}
-    first = NeuralNetworkRegressor(network="mlp", numWorkers=1, **given, **training).fit(points)
+    first = NeuralNetworkRegressor(network="mlp", numWorkers=1, **column_params, **training).fit(points)
     assert first.trained.data.valid_rows == 48
     assert "val_loss" in first.summary.history
     scored = first.transform(points)
@@ -118,22 +118,22 @@ def test_a_regression_goes_on_from_a_model(points: DataFrame, tmp_path: Path) ->
     arrays = points.withColumn("features", vector_to_array("features"))
     assert first.transform(arrays).select("prediction").collect() == scored.select("prediction").collect()
 
-    further = NeuralNetworkRegressor(network="mlp", maxIter=1, stepSize=1e-12, initialModel=first, **given)
-    further.save(str(tmp_path / "estimator"))
-    with pytest.raises(ConfigError, match=r"callbacks holds .* which only this session knows"):
-        further.copy({further.callbacks: [Callback()]}).save(str(tmp_path / "other"))
-    again = NeuralNetworkRegressor.load(str(tmp_path / "estimator"))
-    assert (again.uid, again.getStepSize()) == (further.uid, 1e-12)
-    for estimator in (further, again):
+    fine_tuner = NeuralNetworkRegressor(network="mlp", maxIter=1, stepSize=1e-12, initialModel=first, **column_params)
+    fine_tuner.save(str(tmp_path / "estimator"))
+    with pytest.raises(ConfigError, match=r"callbacks holds .* which cannot be saved"):
+        fine_tuner.copy({fine_tuner.callbacks: [Callback()]}).save(str(tmp_path / "other"))
+    reloaded = NeuralNetworkRegressor.load(str(tmp_path / "estimator"))
+    assert (reloaded.uid, reloaded.getStepSize()) == (fine_tuner.uid, 1e-12)
+    for estimator in (fine_tuner, reloaded):
         assert estimator.fit(points).evaluate(points)["mse"] == pytest.approx(error, rel=1e-4)
-    with pytest.raises(DataError, match=r"'weight' has type double, but data\.valid_column is a boolean column"):
-        further.copy({further.validationIndicatorCol: "weight"}).fit(points)
+    with pytest.raises(DataError, match=r"'weight' has type double.*valid_column.*boolean"):
+        fine_tuner.copy({fine_tuner.validationIndicatorCol: "weight"}).fit(points)
 
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore:unclosed running multiprocessing pool:ResourceWarning")  # Spark's own
-def test_one_against_the_rest_and_a_single_split(points: DataFrame, tmp_path: Path) -> None:
-    """Each binary model brings raw predictions by which the classes are compared."""
+def test_works_in_one_vs_rest_and_train_validation_split(points: DataFrame, tmp_path: Path) -> None:
+    """OneVsRest compares the raw predictions of its binary models."""
     estimator = NeuralNetworkClassifier(network="mlp", maxIter=10, stepSize=0.01)
     accuracy = MulticlassClassificationEvaluator(metricName="accuracy")
     rest = OneVsRest(classifier=estimator, parallelism=2).fit(points)
@@ -142,18 +142,18 @@ def test_one_against_the_rest_and_a_single_split(points: DataFrame, tmp_path: Pa
     split = TrainValidationSplit(
         estimator=estimator, estimatorParamMaps=grid, evaluator=accuracy, trainRatio=0.7, seed=1
     )
-    found = split.fit(points)
-    assert found.validationMetrics[0] > 0.6
-    found.save(str(tmp_path / "search"))
-    again = TrainValidationSplitModel.load(str(tmp_path / "search"))
-    assert again.transform(points).select("rawPrediction").collect() == (
-        found.transform(points).select("rawPrediction").collect()
+    tuned = split.fit(points)
+    assert tuned.validationMetrics[0] > 0.6
+    tuned.save(str(tmp_path / "search"))
+    reloaded = TrainValidationSplitModel.load(str(tmp_path / "search"))
+    assert reloaded.transform(points).select("rawPrediction").collect() == (
+        tuned.transform(points).select("rawPrediction").collect()
     )
 
 
 @pytest.mark.long
 def test_a_search_is_a_stage_of_a_pipeline(income: DataFrame, tmp_path: Path) -> None:
-    """Its best model scores, and is saved, as the stage that it is; the estimator's params reach the trials."""
+    """The estimator's params reach the trials, and the best model is saved with the pipeline."""
     estimator = NeuralNetworkClassifier(featuresCol=RAW, labelCol="income", network=SMALL, numWorkers=1)
     search = NeuralNetworkSearch(
         estimator=estimator, space={"optimizer.lr": [0.002, 0.02], "model.hidden": [4]}, sampler="grid"
@@ -166,16 +166,16 @@ def test_a_search_is_a_stage_of_a_pipeline(income: DataFrame, tmp_path: Path) ->
     assert "hidden = 4" in best.bestSettings
     scored = model.transform(income).select("prediction", "probability").collect()
     model.write().overwrite().save(str(tmp_path / "model"))
-    again = PipelineModel.load(str(tmp_path / "model"))
-    assert again.transform(income).select("prediction", "probability").collect() == scored
-    assert again.stages[0].trials == best.trials
+    reloaded = PipelineModel.load(str(tmp_path / "model"))
+    assert reloaded.transform(income).select("prediction", "probability").collect() == scored
+    assert reloaded.stages[0].trials == best.trials
 
     search.save(str(tmp_path / "search"))
     loaded = NeuralNetworkSearch.load(str(tmp_path / "search"))
     assert (loaded.getSpace(), loaded.estimator.getNetwork()) == (search.getSpace(), estimator.getNetwork())
     with pytest.raises(ConfigError, match=r"unknown key optimizer\.lrr; did you mean optimizer\.lr"):
         search.copy({search.space: {"optimizer.lrr": [1]}}).fit(income)
-    with pytest.raises(ConfigError, match="needs an estimator, and a space"):
+    with pytest.raises(ConfigError, match="requires both estimator and space"):
         NeuralNetworkSearch(estimator=estimator).fit(income)
 
 
@@ -190,16 +190,18 @@ def test_few_rows_on_several_workers(spark: SparkSession) -> None:
     single = NeuralNetworkClassifier(network=["flatten", {"kind": "dense", "units": 1}], loss="binary_cross_entropy")
     scored = single.setMaxIter(1).fit(df).transform(df).collect()
     assert {(len(row.probability), row.prediction in (0.0, 1.0)) for row in scored} == {(2, True)}
-    with pytest.raises(ConfigError, match="loss MSE is for values: train with NeuralNetworkRegressor"):
+    with pytest.raises(ConfigError, match="MSE is a regression loss"):
         NeuralNetworkClassifier(loss="mse").fit(df)
 
 
 @pytest.mark.long
-def test_sparkdl_fit_takes_vectors_for_tables(points: DataFrame) -> None:
+def test_tabular_preset_splits_vector_columns(points: DataFrame) -> None:
     spec = sparkdl.DataSpec(("features",), "label")
     model = sparkdl.fit(points, "tabular", spec, training=sparkdl.Training(epochs=1))
     entries = {"features": ("features[0]", "features[1]", "features[2]")}
     assert model.data.spec.entries == entries
-    found = tuning.search(points, "tabular", spec, {"optimizer.lr": [0.01]}, training=sparkdl.Training(epochs=1))
-    assert found.model.data.spec.entries == entries
-    assert model.transform(points).select("prediction").distinct().count() >= 1
+    tuned = tuning.search(points, "tabular", spec, {"optimizer.lr": [0.01]}, training=sparkdl.Training(epochs=1))
+    assert tuned.model.data.spec.entries == entries
+    rows = model.transform(points).collect()
+    expected = model.predict(np.array([row.features.toArray() for row in rows]))
+    np.testing.assert_allclose([row.probability for row in rows], expected, atol=1e-6)

@@ -1,4 +1,4 @@
-"""Predictions on Spark: by `transform`, in SQL, and over streams."""
+"""Scoring on Spark with `transform`, SQL functions and streams."""
 
 from __future__ import annotations
 
@@ -17,13 +17,14 @@ from pyspark.sql import functions as F
 
 import sparkdl
 from sparkdl import DataSpec, TrainedModel, Training
-from sparkdl.api.inference.arrow_function import pandas_function
 from sparkdl.backends.spark.broadcast import share_once
+from sparkdl.data import Category
 from sparkdl.errors import DataError
 from sparkdl.nn import Dense, ReLU, Sequential
+from sparkdl.versions import create_dataframe
 
 ROWS = 60
-OWN_LAYER = """
+CUSTOM_LAYER = """
 from dataclasses import dataclass
 from sparkdl import nn
 
@@ -39,7 +40,7 @@ class Twice(nn.Layer):
 
 
 def people() -> pa.Table:
-    """Two features of different types, one of them with a gap in row 7, and a column that the model does not know."""
+    """Create two features, with a missing value in row 7, and a column that the model does not use."""
     rng = np.random.default_rng(0)
     hours = pa.array(rng.integers(0, 80, ROWS).astype(np.int32), mask=np.arange(ROWS) == 7)
     x = rng.normal(size=ROWS)
@@ -66,9 +67,9 @@ def expected(model: TrainedModel) -> dict[float, Any]:
 
 @pytest.fixture(scope="module")
 def frame(spark: SparkSession, tmp_path_factory: pytest.TempPathFactory) -> DataFrame:
-    """From files, whose columns reach Python in batches; some partitions have no rows."""
+    """Read the rows from Parquet, which exercises Spark's columnar batches."""
     path = str(tmp_path_factory.mktemp("people") / "rows")
-    rows = spark.createDataFrame(people())  # type: ignore[arg-type,type-var]
+    rows = create_dataframe(spark, people())
     rows.write.partitionBy("income").parquet(path)
     return spark.read.parquet(path)
 
@@ -87,20 +88,20 @@ def test_a_filter_on_the_prediction_does_not_evaluate_the_model_again(
     assert text.count("ArrowEvalPython") == 1, text
     assert "PartitionFilters: [isnotnull(income" in text, text  # other filters still reach the files
     assert re.search(r"PushedFilters: \[[^\]]*LessThan\(`?day\.of`?,2\)", text), text
-    found = {row.x: row.prediction for row in scored.repartition(7).select("x", "prediction").collect()}
-    assert found == expected
+    actual = {row.x: row.prediction for row in scored.repartition(7).select("x", "prediction").collect()}
+    assert actual == expected
     assert likely.count() == sum(
-        found[row.x] == "high" for row in frame.where("income = 'low' and `day.of` < 2").collect()
+        actual[row.x] == "high" for row in frame.where("income = 'low' and `day.of` < 2").collect()
     )
 
 
-def test_in_sql_the_model_is_a_function(
+def test_sql_function_accepts_columns_or_a_struct(
     spark: SparkSession, model: TrainedModel, frame: DataFrame, expected: dict[float, Any]
 ) -> None:
     spark.udf.register("income", model.predict_udf())
     frame.createOrReplaceTempView("people")
-    found = spark.sql("SELECT x, income(x, hours) AS a, income(struct(*)) AS b FROM people").collect()
-    assert {row.x: row.a for row in found} == {row.x: row.b for row in found} == expected
+    actual = spark.sql("SELECT x, income(x, hours) AS a, income(struct(*)) AS b FROM people").collect()
+    assert {row.x: row.a for row in actual} == {row.x: row.b for row in actual} == expected
     both = model.predict_udf("prediction", "probability")(F.struct("hours", "x"))
     (row,) = frame.where("hours is not null").select("x", both.alias("scored")).limit(1).collect()
     assert row.scored.prediction == expected[row.x]
@@ -109,7 +110,7 @@ def test_in_sql_the_model_is_a_function(
 
 
 @pytest.mark.long
-def test_what_does_not_fit_the_function_is_named(spark: SparkSession, model: TrainedModel, frame: DataFrame) -> None:
+def test_sql_function_rejects_wrong_arguments(spark: SparkSession, model: TrainedModel, frame: DataFrame) -> None:
     with pytest.raises(DataError, match=r"takes 2 columns in this order: x, hours; got 3"):
         model.predict_udf()("x", "hours", "income")
     spark.udf.register("income", model.predict_udf("probability"))
@@ -132,7 +133,7 @@ def test_a_stream_is_scored_as_its_files_arrive(
     stream = spark.readStream.schema(parts[0].schema).parquet(f"{source}/*")
     scored = model.transform(stream)
     assert scored.isStreaming
-    for _ in range(2):  # the second run goes on from the first, with the file that is new
+    for _ in range(2):  # the second run resumes from the checkpoint and reads only the new file
         query = (
             scored.writeStream.format("parquet")
             .option("checkpointLocation", str(tmp_path / "checkpoint"))
@@ -142,31 +143,31 @@ def test_a_stream_is_scored_as_its_files_arrive(
         assert query.awaitTermination(800)
         if not (source / "b").exists():
             parts[1].write.parquet(f"{source}/b")
-    found = spark.read.parquet(str(files)).select("x", "prediction").collect()
-    assert len(found) == ROWS
-    assert {row.x: row.prediction for row in found} == expected
+    actual = spark.read.parquet(str(files)).select("x", "prediction").collect()
+    assert len(actual) == ROWS
+    assert {row.x: row.prediction for row in actual} == expected
 
 
-def test_names_are_told_apart_as_spark_does(spark: SparkSession, model: TrainedModel) -> None:
-    rows = spark.createDataFrame(people().slice(0, 3))  # type: ignore[arg-type,type-var]
+def test_output_name_conflicts_ignore_case(spark: SparkSession, model: TrainedModel) -> None:
+    rows = create_dataframe(spark, people().slice(0, 3))
     for other in ("prediction", "PREDICTION"):
-        with pytest.raises(DataError, match="column 'prediction' is in the data already"):
+        with pytest.raises(DataError, match="column 'prediction' already exists"):
             model.transform(rows.withColumn(other, F.lit(1)))
-    with pytest.raises(DataError, match="column 'Prediction' is in the data already"):
+    with pytest.raises(DataError, match="column 'Prediction' already exists"):
         model.transform(rows, "prediction", "Prediction")
     scored = model.transform(rows.withColumn("__sparkdl", F.lit(7)))
     assert scored.columns[-3:] == ["__sparkdl", "prediction", "probability"]
     assert {row["__sparkdl"] for row in scored.select("__sparkdl", "prediction").collect()} == {7}
 
 
-def test_a_column_of_another_type_is_named(spark: SparkSession, model: TrainedModel) -> None:
-    rows = spark.createDataFrame(people().slice(0, 3))  # type: ignore[arg-type,type-var]
+def test_wrong_column_type_is_rejected(spark: SparkSession, model: TrainedModel) -> None:
+    rows = create_dataframe(spark, people().slice(0, 3))
     for value, kind in ((F.lit(None), "null"), (F.lit("a"), "string")):
         with pytest.raises(DataError, match=f"column 'x' has type {kind}; the model takes numbers there.*Cast it"):
             model.transform(rows.withColumn("x", value))
 
 
-def test_int8_weights_predict_on_executors_as_here(spark: SparkSession, frame: DataFrame) -> None:
+def test_int8_model_predicts_equally_on_executors(spark: SparkSession, frame: DataFrame) -> None:
     spec = DataSpec(("x", "hours"), "income", handle_invalid="skip", scale=0.1)
     net = Sequential((Dense(64), ReLU(), Dense(64), ReLU(), Dense(2)))
     small = sparkdl.fit(people(), net, spec, training=Training(epochs=1), workers=1).quantized()
@@ -178,23 +179,25 @@ def test_int8_weights_predict_on_executors_as_here(spark: SparkSession, frame: D
 
 
 @pytest.mark.long
-def test_a_layer_whose_module_executors_lack_is_named(
+def test_missing_custom_module_is_reported(
     spark: SparkSession, frame: DataFrame, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name = f"layers_{uuid.uuid4().hex}"
-    (tmp_path / f"{name}.py").write_text(OWN_LAYER)
-    monkeypatch.syspath_prepend(str(tmp_path))  # of this process, and not of Spark's workers
-    own = importlib.import_module(name)
+    (tmp_path / f"{name}.py").write_text(CUSTOM_LAYER)
+    monkeypatch.syspath_prepend(str(tmp_path))  # does not affect Spark's workers
+    module = importlib.import_module(name)
     spec = DataSpec(("x", "hours"), "income", handle_invalid="skip")
-    model = sparkdl.fit(people(), Sequential((own.Twice(), Dense(2))), spec, training=Training(epochs=1), workers=1)
-    with pytest.raises(PySparkException, match=rf"from the module {name}, which this executor lacks.*--py-files"):
+    model = sparkdl.fit(people(), Sequential((module.Twice(), Dense(2))), spec, training=Training(epochs=1), workers=1)
+    with pytest.raises(
+        PySparkException, match=rf"from the module {name}, which this executor cannot import.*--py-files"
+    ):
         model.transform(frame).collect()
     spark.addArtifacts(str(tmp_path / f"{name}.py"), pyfile=True)
     assert model.transform(frame).where("prediction is not null").count() == ROWS - 1
 
 
 def test_executors_map_one_file_of_weights(spark: SparkSession) -> None:
-    """What is shared again is not sent again, and no worker process holds the arrays in memory of its own."""
+    """Equal values are broadcast once, and workers memory-map the same file."""
     weights = {"w": np.arange(100_000.0)}
     shared = share_once(spark, weights)
     assert share_once(spark, {"w": np.arange(100_000.0)}) is shared
@@ -207,18 +210,49 @@ def test_executors_map_one_file_of_weights(spark: SparkSession) -> None:
                 return float(w.sum()), line.split(maxsplit=5)[-1]
         return float(w.sum()), ""
 
-    found = set(spark.sparkContext.parallelize(range(4), 4).map(where).collect())
-    ((total, path),) = found
+    actual = set(spark.sparkContext.parallelize(range(4), 4).map(where).collect())
+    ((total, path),) = actual
     assert total == weights["w"].sum()
     assert Path(path).is_file()
 
 
-def test_by_way_of_pandas_as_in_spark_4_0(
+def test_pandas_udf_fallback_returns_nulls_for_invalid_rows(
     model: TrainedModel, frame: DataFrame, expected: dict[float, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("sparkdl.api.inference.scoring.arrow_function", pandas_function)
+    monkeypatch.delattr(F, "arrow_udf", raising=False)  # as in Spark 3.5 and 4.0
     scored = model.transform(frame).select("x", "prediction", "probability").collect()
     assert {row.x: row.prediction for row in scored} == expected
     for row in scored:
         assert (row.probability is None) == (row.prediction is None)
         assert row.probability is None or model.classes[row.probability.argmax()] == row.prediction
+
+
+def test_plain_types_and_unseen_categories(spark: SparkSession) -> None:
+    table = pa.table({"city": ["Ulm", "Kiel"] * 4, "y": [3, 7] * 4})
+    model = sparkdl.fit(table, Dense(2), DataSpec(("city",), "y"), training=Training(epochs=1), workers=1)
+    df = spark.sql("SELECT * FROM VALUES ('Ulm'), ('Bonn') AS t(CITY)").coalesce(1)
+    scored = model.transform(df, unseen="unseen", output_types="plain")
+    assert [dtype for _, dtype in scored.dtypes] == ["string", "bigint", "array<double>", "array<string>"]
+    assert [row.unseen for row in scored.collect()] == [[], ["city"]]
+    assert model.measure_unseen(df) == {"city": 0.5}
+
+
+@pytest.mark.long
+def test_thousands_of_classes_fit_into_the_default_heap(spark: SparkSession, tmp_path: Path) -> None:
+    """Unsplit, each task's 10,000-row batch would need 800 MB for probabilities and logits."""
+    spec, table = DataSpec(("x",), "y"), pa.table({"x": [0.0, 1.0], "y": [0, 1]})
+    model = sparkdl.fit(table, Dense(5000), spec, classes=range(5000), training=Training(epochs=1), workers=1)
+    spark.range(20_000, numPartitions=2).selectExpr("id % 3 - 1 AS x").write.parquet(str(tmp_path / "rows"))
+    scored = model.transform(spark.read.parquet(str(tmp_path / "rows")), raw="raw", output_types="plain")
+    rows = scored.select("x", "prediction", F.size("probability")).distinct().collect()
+    assert sorted(map(tuple, rows)) == [(x, model.predict_labels([x])[0], 5000) for x in (-1, 0, 1)]
+
+
+@pytest.mark.long
+def test_pandas_udf_fallback_keeps_large_ids(spark: SparkSession, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(F, "arrow_udf", raising=False)
+    table = pa.table({"id": [2**60, 2**60 + 1, None], "y": [0, 1, 0]})
+    spec = DataSpec(("id",), "y", columns={"id": Category()})
+    model = sparkdl.fit(table, Dense(2), spec, training=Training(epochs=1), workers=1)
+    rows = model.transform(create_dataframe(spark, table).coalesce(1)).collect()
+    np.testing.assert_allclose([row.probability for row in rows], model.predict(table), rtol=1e-5)

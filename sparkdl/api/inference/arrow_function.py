@@ -1,44 +1,66 @@
-"""Functions of Arrow arrays as functions of a DataFrame's columns, whichever version of Spark it is."""
+"""Spark UDFs over Arrow arrays, with a pandas fallback for Spark versions that have no Arrow UDFs."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Union
+from typing import Any, Iterator  # noqa: UP035  # older Spark versions only recognize typing.Iterator
 
 import pyarrow as pa
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
-__all__ = ["arrow_function", "pandas_function"]
+from sparkdl.data.io.arrow import is_vector
+
+__all__ = ["create_udf", "has_arrow_udf"]
+
+BatchFunction = Callable[[Iterator[tuple[pa.Array, ...]]], Iterator[pa.Array]]
 
 
-def arrow_function(function: Callable[..., pa.Array], kind: T.DataType) -> Any:
-    """The function, whose results are of this type, for columns."""
-    made: Any = getattr(F, "arrow_udf", None)
-    return pandas_function(function, kind) if made is None else made(function, kind)
+def has_arrow_udf() -> bool:
+    """Return whether Spark can pass Arrow arrays to a UDF without converting them to pandas (Spark 4.1 and newer)."""
+    return hasattr(F, "arrow_udf")
 
 
-def pandas_function(function: Callable[..., pa.Array], kind: T.DataType) -> Any:
-    """The same by way of pandas, without which Spark 4.0 calls no such function."""
+def create_udf(function: BatchFunction, return_type: T.DataType) -> Any:
+    """Create an iterator UDF, which may split the result for one input batch into several output batches."""
+    if not has_arrow_udf():
+        return _create_pandas_udf(function, return_type)
+
+    def predict(batches: Iterator[Any]) -> Iterator[pa.Array]:
+        return function(map(_as_tuple, batches))
+
+    # Spark infers the kind of UDF from the annotations.
+    predict.__annotations__ = {"batches": Iterator[pa.Array], "return": Iterator[pa.Array]}
+    functions: Any = F
+    return functions.arrow_udf(predict, return_type)
+
+
+def _create_pandas_udf(function: BatchFunction, return_type: T.DataType) -> Any:
     import pandas as pd
-    from pyspark.sql.pandas.functions import pandas_udf
 
-    def call(*columns: Any) -> Any:
-        found = function(*map(_to_arrow, columns))
-        if not pa.types.is_struct(found.type):
-            return found.to_pandas()
-        fields = zip(found.type, found.flatten(), strict=True)
-        return pd.DataFrame({field.name: values.to_pandas() for field, values in fields})
+    def predict(batches: Iterator[Any]) -> Iterator[Any]:
+        for result in function(tuple(map(_from_pandas, _as_tuple(batch))) for batch in batches):
+            columns = pa.RecordBatch.from_struct_array(result) if pa.types.is_struct(result.type) else result
+            yield columns.to_pandas(integer_object_nulls=True)
 
-    # Spark reads off the annotations what kind of function it is.
-    result = pd.DataFrame if isinstance(kind, T.StructType) else pd.Series
-    call.__annotations__ = {"columns": Union[pd.Series, pd.DataFrame], "return": result}  # noqa: UP007
-    made: Any = pandas_udf  # its overloads know other annotations
-    return made(call, kind)
+    predict.__annotations__ = {"batches": Iterator[pd.Series], "return": Iterator[pd.Series]}  # also covers structs
+    functions: Any = F
+    return functions.pandas_udf(predict, return_type)
 
 
-def _to_arrow(column: Any) -> pa.Array:
-    """A pandas Series, or the DataFrame that stands for a column of structs."""
+def _as_tuple(arguments: Any) -> tuple[Any, ...]:
+    return arguments if isinstance(arguments, tuple) else (arguments,)
+
+
+def _from_pandas(column: Any) -> pa.Array:
+    """Convert a pandas Series, or the DataFrame that represents a struct column, to Arrow."""
     if column.ndim == 1:
         return pa.Array.from_pandas(column)
-    return pa.StructArray.from_arrays([_to_arrow(column[name]) for name in column], names=[*column])
+    fields = [_from_pandas(column[name]) for name in column]
+    struct = pa.StructArray.from_arrays(fields, names=[*column])
+    if not is_vector(struct.type):
+        return struct
+    # pandas represents a null vector by null fields, and loses the type of a field that is always null.
+    types = (pa.int8(), pa.int32(), pa.list_(pa.int32()), pa.list_(pa.float64()))
+    fields = [values.cast(dtype) for values, dtype in zip(fields, types, strict=True)]
+    return pa.StructArray.from_arrays(fields, names=[*column], mask=fields[0].is_null())

@@ -1,4 +1,4 @@
-"""A trained model for other runtimes: an ONNX file that takes the raw features, and what they mean beside it."""
+"""Export a trained model and its preprocessing to ONNX, with a JSON sidecar that describes the inputs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.data import DataInfo, Number, Preprocess, TableEncoder
 from sparkdl.data.tabular.column_types import Time
-from sparkdl.data.tabular.features import CategoryFeature, Feature, NumberFeature, StepsFeature
+from sparkdl.data.tabular.features import ROUNDS, CategoryFeature, Feature, NumberFeature, StepsFeature
 from sparkdl.data.tabular.vocabulary import FIRST, MISSING, UNSEEN
 from sparkdl.nn import (
     BinaryCrossEntropy,
@@ -23,159 +23,197 @@ from sparkdl.nn import (
     thaw,
 )
 from sparkdl.nn.onnx.common import Value
-from sparkdl.nn.onnx.emit_table import table_input
-from sparkdl.nn.onnx.write import written
-from sparkdl.nn.onnx.writer import Writer, refused
+from sparkdl.nn.onnx.emit_tabular import emit_tabular_input
+from sparkdl.nn.onnx.write import emit_network
+from sparkdl.nn.onnx.writer import Writer, build_export_error
 
-__all__ = ["described_inputs", "exported"]
+__all__ = ["describe_inputs", "export_model"]
 
-FLOAT, INT64, DOUBLE = 1, 7, 11  # types of ONNX
+FORMAT_VERSION = 1  # of the sidecar
+FLOAT, INT64, DOUBLE = 1, 7, 11  # ONNX element types
+ELEMENT_TYPES = {"float32": FLOAT, "int64": INT64, "float64": DOUBLE}
+# Largest acceptable float32 rounding step, relative to a column's standard deviation and to its typical bin width.
+MAX_STD_ROUNDING, MAX_BIN_ROUNDING = 1e-4, 1e-3
 
 
-def exported(model: Model, params: Array, data: DataInfo) -> Any:
-    """The model as an onnx.ModelProto; see `TrainedModel.save_onnx`."""
-    w = Writer()
+def export_model(model: Model, params: Array, data: DataInfo, input_dtype: str = "auto") -> Any:
+    """Build the `onnx.ModelProto` for `TrainedModel.save_onnx`."""
+    w, dtypes = Writer(), _choose_dtypes(data, input_dtype)
     if isinstance(data.preprocess, TableEncoder):
         for feature in data.preprocess.features:
-            w.parts[feature.column.name] = _encoded(w, feature)
-        x = table_input(w, data.preprocess.shape)
+            w.parts[feature.column.name] = _emit_feature(w, feature, dtypes[feature.column.name])
+        x = emit_tabular_input(w, data.preprocess.shape)
     else:
-        x = _prepared(w, data.preprocess, data.spec.features, data.shape)
-    values = isinstance(_one(model.loss), Standardized)
-    z = written(w, *for_inference(*thaw(model, params)), x)
-    return w.model(_linked(w, model.loss, z), DOUBLE if values else FLOAT)
+        x = _emit_preprocess(w, data.preprocess, dtypes, data.shape)
+    loss = model.loss.loss if isinstance(model.loss, MemberMean) else model.loss
+    z = emit_network(w, *for_inference(*thaw(model, params)), x)
+    return w.model(_emit_link(w, model.loss, z), DOUBLE if isinstance(loss, Standardized) else FLOAT)
 
 
-def described_inputs(data: DataInfo) -> dict[str, Any]:
-    """What the inputs of the file mean, and its outputs, as plain values."""
-    inputs: dict[str, Any] = {name: {"kind": "number"} for name in data.spec.features}
+def describe_inputs(data: DataInfo, input_dtype: str = "auto") -> dict[str, Any]:
+    """Build the sidecar: each input's dtype and encoding, and the class labels."""
+    inputs = {name: {"kind": "number", "dtype": dtype} for name, dtype in _choose_dtypes(data, input_dtype).items()}
     if isinstance(data.preprocess, TableEncoder):
-        inputs = {feature.column.name: _meaning(feature) for feature in data.preprocess.features}
-    return {"inputs": inputs, "classes": None if data.labels is None else list(data.labels.classes)}
+        for feature in data.preprocess.features:
+            inputs[feature.column.name] |= _describe_feature(feature)
+    return {
+        "format_version": FORMAT_VERSION,
+        "inputs": inputs,
+        "missing_markers": list(data.spec.missing),
+        "classes": None if data.labels is None else list(data.labels.classes),
+    }
 
 
-def _meaning(feature: Feature) -> dict[str, Any]:
+def _describe_feature(feature: Feature) -> dict[str, Any]:
     kind = feature.column.kind
-    meaning: dict[str, Any] = {"kind": type(kind).__name__.lower()}
+    entry: dict[str, Any] = {"kind": type(kind).__name__.lower()}
     if isinstance(kind, Time):
-        return meaning | {"parts": list(kind.parts)}
+        return entry | {
+            "parts": list(kind.parts),
+            "periods": [ROUNDS[p] for p in kind.parts],
+            "zone": kind.zone or None,
+        }
     if not isinstance(feature, CategoryFeature):
-        return meaning
+        return entry
     if feature.vocabulary is None:
-        raise refused(feature.column.name, "its categories are hashed. Train with a vocabulary: leave out hash.")
+        raise build_export_error(
+            feature.column.name, "its categories are hashed. Train without hash, so that it has a vocabulary."
+        )
     values = feature.vocabulary.values.to_pylist()
-    return meaning | {"missing": MISSING, "unseen": UNSEEN, "first": FIRST, "values": values}
+    return entry | {"missing": MISSING, "unseen": UNSEEN, "first": FIRST, "values": values}
 
 
-def _prepared(w: Writer, known: Preprocess, names: tuple[str, ...], shape: Shape) -> Value:
-    """Samples of plain numbers: one column of arrays, or a column for each."""
-    if len(names) == 1:
-        x = w.input(names[0], shape)
+def _choose_dtypes(data: DataInfo, requested: str) -> dict[str, str]:
+    """Return the dtype of each input. "auto" uses float64 only if float32 would blur the column's values."""
+    preprocess, names = data.preprocess, data.spec.features
+    dtypes, lossy = dict.fromkeys(names, "float32"), dict[str, bool]()
+    if isinstance(preprocess, TableEncoder):
+        dtypes |= {f.column.name: "int64" for f in preprocess.features if isinstance(f, CategoryFeature)}
+        numeric = (f for f in preprocess.features if isinstance(f, NumberFeature | StepsFeature))
+        lossy = {feature.column.name: _needs_float64(feature) for feature in numeric}
     else:
-        x = w.reshaped(w.joined([w.input(name, (1,)) for name in names]), shape)
-    steps = [("Mul", "scale", np.array(known.scale))] if known.scale != 1 else []
-    if known.mean is not None and known.std is not None:
-        steps += [("Sub", "mean", known.mean), ("Div", "std", known.std)]
+        mean, std = (
+            (0.0, 1.0) if preprocess.mean is None or preprocess.std is None else (preprocess.mean, preprocess.std)
+        )
+        coarse = np.broadcast_to(_float32_step(mean) > MAX_STD_ROUNDING * std, data.shape)
+        lossy = dict(zip(names, np.asarray(coarse.reshape(len(names), -1).any(axis=1)), strict=True))
+    return dtypes | {
+        name: "float64" for name in lossy if requested == "float64" or (requested == "auto" and lossy[name])
+    }
+
+
+def _needs_float64(feature: NumberFeature | StepsFeature) -> bool:
+    scale = getattr(feature.column.kind, "scale", "standard")
+    if isinstance(feature, NumberFeature) and scale in ("bins", "quantile"):
+        rounding = _float32_step(feature.knots[1:]) / np.diff(feature.knots)
+        if np.median(rounding) > MAX_BIN_ROUNDING or rounding.max() >= 1:
+            return True
+    return scale != "none" and bool(_float32_step(feature.mean) > MAX_STD_ROUNDING * feature.std)
+
+
+def _float32_step(x: Array | float) -> Array:
+    """Return an upper bound on the distance between neighboring float32 values around x."""
+    return np.asarray(np.abs(x) * float(np.finfo(np.float32).eps))
+
+
+def _cast(w: Writer, x: Value, source: str, target: str) -> Value:
+    return x if source == target else w.node("Cast", [x.name], x.shape, to=ELEMENT_TYPES[target])
+
+
+def _emit_preprocess(w: Writer, preprocess: Preprocess, dtypes: dict[str, str], shape: Shape) -> Value:
+    """Emit the inputs and scaling of a purely numeric model: one array column, or one column per value."""
+    dtype, each = "float64" if "float64" in dtypes.values() else "float32", shape if len(dtypes) == 1 else (1,)
+    columns = [_cast(w, w.input(name, each, ELEMENT_TYPES[own]), own, dtype) for name, own in dtypes.items()]
+    x = columns[0] if len(columns) == 1 else w.reshape(w.concatenate(columns), shape)
+    steps = [("Mul", "scale", np.array(preprocess.scale))] if preprocess.scale != 1 else []
+    if preprocess.mean is not None and preprocess.std is not None:
+        steps += [("Sub", "mean", preprocess.mean), ("Div", "std", preprocess.std)]
     for op, name, value in steps:
-        x = w.node(op, [x.name, w.weight(f"input/{name}", value.astype(np.float32))], x.shape)
-    return x
+        x = w.node(op, [x.name, w.weight(f"input/{name}", value.astype(dtype), exact=True)], x.shape)
+    return _cast(w, x, dtype, "float32")
 
 
-def _encoded(w: Writer, feature: Feature) -> Value:
-    """An input for a column, and what `Feature.encode` makes of it."""
+def _emit_feature(w: Writer, feature: Feature, dtype: str) -> Value:
+    """Emit a column's input and the equivalent of `Feature.encode`."""
     name, part = feature.column.name, feature.part
-    if isinstance(feature, CategoryFeature):
-        return w.input(name, part.shape, INT64)
     if isinstance(feature, NumberFeature):
-        return _number(w, feature, w.input(name, (1,)))
+        return _cast(w, _NumericColumn(w, name, (1,), dtype).encode_number(feature), dtype, "float32")
     if isinstance(feature, StepsFeature):
-        x = w.input(name, (part.shape[0], 1))
-        null = w.node("IsNaN", [x.name], x.shape)
-        there = w.node("Cast", [w.node("Not", [null.name], x.shape).name], x.shape, to=FLOAT)
-        z = _standardised(w, x, feature.mean, feature.std)
-        return w.joined([_without(w, null, "zero", 0.0, z), there])
-    return w.input(name, part.shape)  # sine and cosine of times, for which ONNX has no calendar
+        return _cast(w, _NumericColumn(w, name, (part.shape[0], 1), dtype).encode_sequence(feature), dtype, "float32")
+    return w.input(name, part.shape, ELEMENT_TYPES[dtype])  # the caller encodes categories and times
 
 
-def _number(w: Writer, feature: NumberFeature, x: Value) -> Value:
-    scale, name = cast(Number, feature.column.kind).scale, feature.column.name
-    null = w.node("IsNaN", [x.name], x.shape)
-    if scale == "bins":
-        low, high = feature.range
-        z = _standardised(w, x, feature.mean, feature.std)
-        z = w.node("Clip", [z.name, _constant(w, f"{name}/low", low), _constant(w, f"{name}/high", high)], x.shape)
-        place = _position(w, feature, x)
-        return w.joined([_without(w, null, "missing", -1.0, place), _without(w, null, "zero", 0.0, z)])
-    x = _without(w, null, f"{name}/fill", feature.fill, x)
-    if scale == "standard":
-        return _standardised(w, x, feature.mean, feature.std)
-    if scale == "quantile":
-        _, index, f = _place(w, feature, x)
-        rank, rise = _gathered(w, feature, index, rank=feature.ranks[:-1], rise=np.diff(feature.ranks))
-        return w.node("Add", [rank.name, w.node("Mul", [f.name, rise.name], (1,)).name], (1,))
-    return x
+class _NumericColumn:
+    """Emits the input and preprocessing of one numeric column, computing in the input's dtype."""
+
+    def __init__(self, w: Writer, name: str, shape: Shape, dtype: str) -> None:
+        self.w, self.dtype = w, dtype
+        self.x = w.input(name, shape, ELEMENT_TYPES[dtype])
+        self.missing = self._apply("IsNaN", self.x)
+
+    def encode_sequence(self, feature: StepsFeature) -> Value:
+        """Emit [standardized value, 1] for each step, and [0, 0] for missing steps."""
+        present = _cast(self.w, self._apply("Not", self.missing), "bool", self.dtype)
+        return self.w.concatenate([self._fill(self._standardize(self.x, feature), 0.0), present])
+
+    def encode_number(self, feature: NumberFeature) -> Value:
+        """Emit the imputation and scaling of a scalar column."""
+        scale = cast(Number, feature.column.kind).scale
+        if scale == "bins":
+            z = self._apply("Clip", self._standardize(self.x, feature), *feature.range)
+            position = self._interpolate(self.x, feature.knots, np.arange(len(feature.knots)))
+            return self.w.concatenate([self._fill(position, -1.0), self._fill(z, 0.0)])
+        x = self._fill(self.x, feature.fill)
+        if scale == "quantile":
+            return self._interpolate(x, feature.knots, feature.ranks)
+        return self._standardize(x, feature) if scale == "standard" else x
+
+    def _interpolate(self, x: Value, knots: Array, values: Array) -> Value:
+        """Emit `np.interp(x, knots, values)`. The bin index is the number of inner knots that x has reached."""
+        reached = self.w.node("GreaterOrEqual", [x.name, self._add_constant(knots[1:-1])], (len(knots) - 2,))
+        count = self.w.node("ReduceSum", [_cast(self.w, reached, "bool", "float32").name, self.w.integers(1)], (1,))
+        index = _cast(self.w, count, "float32", "int64")
+        lower, width, base, rise = (
+            self._apply("Gather", per_bin, index) for per_bin in (knots, np.diff(knots), values, np.diff(values))
+        )
+        fraction = self._apply("Clip", self._apply("Div", self._apply("Sub", x, lower), width), 0.0, 1.0)
+        return self._apply("Add", base, self._apply("Mul", fraction, rise))
+
+    def _standardize(self, x: Value, feature: NumberFeature | StepsFeature) -> Value:
+        return self._apply("Div", self._apply("Sub", x, feature.mean), feature.std)
+
+    def _fill(self, x: Value, value: float) -> Value:
+        return self._apply("Where", self.missing, value, x)
+
+    def _apply(self, op: str, *operands: Value | Array | float) -> Value:
+        names = [x.name if isinstance(x, Value) else self._add_constant(x) for x in operands]
+        return self.w.node(op, names, self.x.shape)
+
+    def _add_constant(self, value: Array | float) -> str:
+        return self.w.weight(f"{self.x.name}/constant_{len(self.w.weights)}", np.array(value, self.dtype), exact=True)
 
 
-def _position(w: Writer, feature: NumberFeature, x: Value) -> Value:
-    """Bin + fraction."""
-    at, _, f = _place(w, feature, x)
-    return w.node("Add", [at.name, f.name], (1,))
-
-
-def _place(w: Writer, feature: NumberFeature, x: Value) -> tuple[Value, Value, Value]:
-    """The bin, also as an index, and the fraction. The bin is the number of inner knots that x has reached."""
-    name, knots = feature.column.name, feature.knots
-    at = w.node("GreaterOrEqual", [x.name, w.weight(f"{name}/knots", knots[1:-1])], (len(knots) - 2,))
-    at = w.node("Cast", [at.name], at.shape, to=FLOAT)
-    at = w.node("ReduceSum", [at.name, w.integers(1)], (1,), keepdims=1)
-    index = w.node("Cast", [at.name], (1,), to=INT64)
-    lower, share = _gathered(w, feature, index, lower=knots[:-1], share=1 / np.diff(knots))
-    f = w.node("Mul", [w.node("Sub", [x.name, lower.name], (1,)).name, share.name], (1,))
-    return at, index, w.node("Clip", [f.name, _constant(w, "zero", 0.0), _constant(w, "one", 1.0)], (1,))
-
-
-def _gathered(w: Writer, feature: NumberFeature, index: Value, **tables: Array) -> list[Value]:
-    """The entries of tables, one value for each bin, at the index."""
-    weights = (w.weight(f"{feature.column.name}/{key}", values) for key, values in tables.items())
-    return [w.node("Gather", [weight, index.name], (1,), axis=0) for weight in weights]
-
-
-def _standardised(w: Writer, x: Value, mean: float, std: float) -> Value:
-    y = w.node("Sub", [x.name, _constant(w, f"{x.name}/mean", mean)], x.shape)
-    return w.node("Div", [y.name, _constant(w, f"{x.name}/std", std)], x.shape)
-
-
-def _without(w: Writer, null: Value, name: str, value: float, x: Value) -> Value:
-    """x, and this value where there is none."""
-    return w.node("Where", [null.name, _constant(w, name, value), x.name], x.shape)
-
-
-def _constant(w: Writer, name: str, value: float) -> str:
-    return w.weight(name, np.array(value, np.float32))
-
-
-def _one(loss: Loss) -> Loss:
-    """The loss of one member, where the model is an ensemble."""
-    return loss.loss if isinstance(loss, MemberMean) else loss
-
-
-def _linked(w: Writer, loss: Loss, z: Value) -> Value:
-    """Predictions of outputs, as `Loss.link` makes them."""
+def _emit_link(w: Writer, loss: Loss, z: Value) -> Value:
+    """Emit the equivalent of `Loss.link`, which turns network outputs into predictions."""
     if isinstance(loss, MemberMean):
-        y = w.plain(_linked(w, loss.loss, z))
+        y = w.restore_order(_emit_link(w, loss.loss, z))
         return w.node("ReduceMean", [y.name, w.integers(1)], y.shape[1:], keepdims=0)
     if isinstance(loss, Standardized):
-        y = w.node("Cast", [w.plain(z).name], z.shape, to=DOUBLE)
-        ends = (z.shape[at:] for at in range(len(z.shape), -1, -1))
-        entries = next(shape for shape in ends if math.prod(shape) == len(loss.std))  # members may stand before them
+        y = w.node("Cast", [w.restore_order(z).name], z.shape, to=DOUBLE)
+        suffixes = (z.shape[at:] for at in range(len(z.shape), -1, -1))
+        target_shape = next(shape for shape in suffixes if math.prod(shape) == len(loss.std))  # skips the ensemble axis
         for op, values in (("Mul", loss.std), ("Add", loss.mean)):
-            y = w.node(op, [y.name, w.weight(f"output/{op}", np.array(values).reshape(entries), exact=True)], z.shape)
+            y = w.node(
+                op, [y.name, w.weight(f"output/{op}", np.array(values).reshape(target_shape), exact=True)], z.shape
+            )
         return y
     if isinstance(loss, SoftmaxCrossEntropy):
-        return w.node("Softmax", [w.plain(z).name], z.shape, axis=-1)
+        return w.node("Softmax", [w.restore_order(z).name], z.shape, axis=-1)
     if isinstance(loss, BinaryCrossEntropy):
         return w.node("Sigmoid", [z.name], z.shape, z.order)
-    trial = np.linspace(-2, 2, 3 * math.prod(z.shape)).reshape(3, *z.shape)
-    if not np.array_equal(loss.link(trial), trial):
-        raise refused(loss, "how it makes predictions of outputs is not known in ONNX. Write sparkdl.nn.onnx.to_onnx?")
+    probe = np.linspace(-2, 2, 3 * math.prod(z.shape)).reshape(3, *z.shape)
+    if not np.array_equal(loss.link(probe), probe):
+        raise build_export_error(
+            loss, "its link function is unknown. Export the raw network with sparkdl.nn.onnx.to_onnx."
+        )
     return z

@@ -1,47 +1,60 @@
-"""Predictions on Spark: two columns more for every row, computed on the executors from Arrow batches."""
+"""The scorer behind every prediction API: Arrow batches in, predictions out. It does not require Spark."""
 
 from __future__ import annotations
 
-import itertools
+import logging
 import math
-from collections.abc import Callable
-from dataclasses import dataclass, field, replace
-from functools import cache, partial
-from typing import Any
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import KW_ONLY, dataclass, field
+from functools import cache
+from typing import TYPE_CHECKING
 
 import numpy as np
 import pyarrow as pa
-from pyspark.sql import Column, DataFrame, SparkSession
-from pyspark.sql import functions as F
-from pyspark.sql import types as T
 
-from sparkdl._typing import Array
-from sparkdl.api.inference.arrow_function import arrow_function
-from sparkdl.backends.spark.broadcast import SharedValue, share_once
-from sparkdl.data import DataInfo, packed_rows, resolve
-from sparkdl.data.spark.columns import Groups, grouped, restored
-from sparkdl.data.spark.materialize import freeze_modules, packing_of
-from sparkdl.errors import ConfigError, DataError
-from sparkdl.nn import Model, for_inference
+from sparkdl._typing import Array, Label, Shape
+from sparkdl.data import DataInfo, DataSpec, LabelMap, TableEncoder, packed_rows, resolve
+from sparkdl.data.shards.pack import LabelledRows, labelled_rows
+from sparkdl.data.tabular.features import CategoryFeature
+from sparkdl.data.tabular.vocabulary import UNSEEN
+from sparkdl.errors import DataError
+from sparkdl.inputs import Inputs
+from sparkdl.nn import Model
 from sparkdl.train.step.allocator import USUAL, hold
 from sparkdl.train.step.threads import Threads, cores
+from sparkdl.versions import from_arrow_schema
 
-__all__ = ["Outputs", "Scorer", "scoring_function", "transform"]
+if TYPE_CHECKING:
+    from pyspark.sql.types import StructType
 
-RESULT = "__sparkdl"
-PIECE_BYTES = 64 << 20  # of samples as the network takes them, out of batches of 10,000 rows
-VECTOR = T.ArrayType(T.DoubleType(), False)  # until the JVM makes vectors of them: Spark's columns hold none
-EXACT = 2**53  # integers up to here are doubles without loss
+__all__ = ["Outputs", "Scorer", "log_unseen_categories"]
+
+log = logging.getLogger(__name__)
+
+CHUNK_BYTES = 64 << 20  # network inputs and outputs that are processed at once
+BYTES_PER_OUTPUT = 32  # logit, probability and raw prediction, including their float64 copies
+DOUBLE_LIST = pa.list_(pa.field("element", pa.float64(), nullable=False))
+LABEL_TYPES = {bool: pa.bool_(), int: pa.int64(), float: pa.float64(), str: pa.string()}
+MAX_EXACT_INTEGER = 2**53  # doubles represent every integer up to this one
+ABSENT_CLASS_LOGIT = -1e9  # has probability 0 after softmax but, unlike -inf, is valid JSON
+UNSEEN_WARNING_SHARE = 0.01
 
 
 @dataclass(frozen=True)
 class Outputs:
-    """Names the columns that scoring adds; one with an empty name is left out.
+    """Names and formats of the output columns. A column with an empty name is omitted.
 
-    prediction: the label, or the value. Labels that are numbers are doubles, as Spark's evaluators ask for. With
-      `indexed` it is the label's index among the classes, whatever labels are.
-    probability: a vector of one entry a class. raw: the same before softmax, centred. Regressions have neither.
-    thresholds: one a class. The class with the greatest probability / threshold is predicted, as Spark ML has it.
+    Attributes:
+        prediction: Column for the predicted label or regression value.
+        probability: Column for the class probabilities. Classification only.
+        raw: Column for the centered logits. Classification only.
+        thresholds: One value per class. The class with the largest probability / threshold is predicted.
+        indexed: Put the class index instead of the label into the prediction column.
+        label: Column for the predicted label in its training type, regardless of `indexed`.
+        unseen: Column that lists the features whose value is outside the training vocabulary.
+        plain_types: Keep integer labels and arrays instead of converting them to Spark ML's doubles and vectors.
+        index_by_label: Store the probability and logit of label k at position k. Labels must be integers >= 0.
     """
 
     prediction: str = "prediction"
@@ -49,11 +62,20 @@ class Outputs:
     raw: str = ""
     thresholds: tuple[float, ...] = ()
     indexed: bool = False
+    _: KW_ONLY
+    label: str = ""
+    unseen: str = ""
+    plain_types: bool = False
+    index_by_label: bool = False
 
 
 @dataclass(frozen=True, eq=False)
 class Scorer:
-    """A model as the executors need it: feature columns in, predictions out."""
+    """Validates and encodes raw feature columns, runs the network and decodes its outputs.
+
+    A row is invalid if its features fail validation or its outputs are NaN. Depending on `data.spec.handle_invalid`,
+    such a row raises DataError or gets a missing prediction.
+    """
 
     model: Model
     params: Array
@@ -62,196 +84,250 @@ class Scorer:
 
     @property
     def probabilistic(self) -> bool:
-        """Whether predictions are labels with probabilities, not values."""
+        """Whether the model predicts probabilities rather than regression values."""
         return self.data.labels is not None or self.model.loss.from_logits
 
-    def score(self, batch: pa.RecordBatch) -> pa.StructArray:
-        """The columns of `schema` for a batch of feature columns.
+    @property
+    def prediction_shape(self) -> Shape:
+        """Shape of one row's prediction, after averaging over ensemble members."""
+        return self.model.loss.predicted(self.model.out_shape)
 
-        They are null where features are unusable, or where those that handle_invalid = "keep" lets pass make the
-        network's output NaN. Errors: DataError for faults that the model's handle_invalid does not forgive.
-        """
-        z, usable = _known(*self._outputs(batch))
-        y = self.model.loss.link(z)
-        found = {"prediction": y}
+    @property
+    def classes(self) -> tuple[Label, ...]:
+        """Class labels: (0, 1) for a single sigmoid output, and () for regression and multi-label models."""
+        if self.data.labels is not None:
+            return self.data.labels.classes
+        return (0, 1) if self.probabilistic and self.prediction_shape in ((), (1,)) else ()
+
+    @property
+    def chunk_rows(self) -> int:
+        """Number of rows whose network inputs and outputs fit into CHUNK_BYTES."""
+        input_bytes = 8 if isinstance(self.data.shape, Inputs) else self.params.itemsize
+        width = max(math.prod(self.model.out_shape), int(max(self.classes)) if self.outputs.index_by_label else 0)
+        return max(1, CHUNK_BYTES // (math.prod(self.data.shape) * input_bytes + width * BYTES_PER_OUTPUT))
+
+    @property
+    def arrow_schema(self) -> pa.Schema:
+        """Schema of the requested outputs that this model has. Fields are named after the attributes of `Outputs`."""
+        types = {"prediction": self._prediction_type}
         if self.probabilistic:
-            if y.ndim == 2 and y.shape[1] == 1:  # of the two classes 0 and 1
-                z, y = np.concatenate([-z, z], axis=1), np.concatenate([1 - y, y], axis=1)
-            found = {"prediction": self._decided(y), "probability": y, "raw": self._raw(z, y)}
-        columns = {f.name: _column(found[f.name], usable, f.dataType) for f in self.schema}
-        return pa.StructArray.from_arrays([*columns.values()], names=[*columns])
+            types |= {"probability": DOUBLE_LIST, "raw": DOUBLE_LIST}
+        if self.classes:
+            types["label"] = LABEL_TYPES[type(self.classes[0])]
+        types["unseen"] = pa.list_(pa.string())
+        return pa.schema({name: dtype for name, dtype in types.items() if getattr(self.outputs, name)})
 
-    def predict(self, table: pa.Table) -> Array:
-        """Predictions (N, ...) for the rows of a table; NaN for those that cannot be used."""
-        found = [self._outputs(batch) for batch in table.combine_chunks().to_batches()]
-        if not found:
-            return np.empty((0, *self.model.loss.predicted(self.model.out_shape)), self.params.dtype)
-        z, usable = (np.concatenate(part) for part in zip(*found, strict=True))
-        y = self.model.loss.link(z)
-        predictions = np.full((len(usable), *y.shape[1:]), np.nan, y.dtype)
-        predictions[usable] = y
-        return predictions
+    @property
+    def schema(self) -> StructType:
+        """`arrow_schema` converted to Spark types."""
+        return from_arrow_schema(self.arrow_schema)
 
-    def _decided(self, y: Array) -> Array:
-        """Probabilities (M, K) -> labels or indices (M,); without labels, of several answers (M, K) each its own."""
-        labels, thresholds = self.data.labels, self.outputs.thresholds
-        if labels is None and self.model.out_shape != (1,):
-            return (y > 0.5).astype(np.float64)
-        if thresholds:
-            with np.errstate(divide="ignore"):
-                y = np.where(np.array(thresholds) == 0, np.inf, y / np.array(thresholds))
-        index = y.argmax(axis=1)
-        return index if labels is None or self.outputs.indexed else labels.decode(index)
+    @property
+    def vocabulary_slices(self) -> dict[str, slice]:
+        """Position in an encoded row of each categorical feature that has a vocabulary."""
+        encoder = self.data.preprocess
+        if not isinstance(encoder, TableEncoder):
+            return {}
+        return {
+            feature.column.name: position
+            for feature, (_, position) in zip(encoder.features, encoder.shape.slices(), strict=True)
+            if isinstance(feature, CategoryFeature) and feature.vocabulary is not None
+        }
 
-    def _raw(self, z: Array, y: Array) -> Array:
-        """Outputs (M, ...) and probabilities (M, K) -> raw predictions (M, K), whose softmax the probabilities are.
+    def score(self, batch: pa.RecordBatch) -> pa.StructArray:
+        """Compute the columns of `arrow_schema` for one batch. They are null for invalid rows."""
+        return pa.concat_arrays(list(self.score_batches([batch])))
 
-        They are centred, so that a class's entry alone ranks the rows, as Spark's evaluators and OneVsRest have it. Of
-        an ensemble, whose outputs are those of its members, they follow from the mean probabilities.
+    def score_batches(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.StructArray]:
+        """Yield the columns of `arrow_schema` in input order, at most `chunk_rows` rows at a time."""
+        schema = self.arrow_schema
+        for x, valid in self._encode(batches):
+            columns = {} if schema.names == ["unseen"] else self._compute_columns(x, valid, schema)
+            if "unseen" in schema.names:
+                columns["unseen"] = _insert_nulls(_list_flagged_names(self.find_unseen(x), len(x)), valid)
+            yield pa.StructArray.from_arrays([columns[name] for name in schema.names], fields=list(schema))
+
+    def predict(self, table: pa.Table | Iterable[pa.RecordBatch]) -> Array:
+        """Return probabilities or regression values of shape (N, *prediction_shape), with NaN for invalid rows."""
+        batches = table.combine_chunks().to_batches() if isinstance(table, pa.Table) else table
+        chunks = [np.empty((0, *self.prediction_shape), self.params.dtype)]
+        for x, valid in self._encode(batches):
+            y = self.model.loss.link(self._run_network(x))
+            chunks.append(np.full((len(valid), *y.shape[1:]), np.nan, y.dtype))
+            chunks[-1][valid] = y
+        return np.concatenate(chunks)
+
+    def predict_array(self, x: Array) -> Array:
+        """Like `predict`, for a numeric array with one sample per row."""
+        if isinstance(self.data.shape, Inputs):
+            names = self.data.scoring_spec.read_columns
+            if len(names) == 1 and self.data.spec.entries and x.ndim == 2:  # trained on one vector column
+                return self.predict(pa.table({names[0]: pa.FixedSizeListArray.from_arrays(x.ravel(), x.shape[1])}))
+            raise DataError(
+                f"This model requires the named columns {', '.join(names)}; got an array. Pass a pandas DataFrame, a "
+                "pyarrow Table or a dict."
+            )
+        x, step = _reshape_samples(x, self.data.shape), self.chunk_rows
+        starts = range(0, max(len(x), 1), step)
+        return np.concatenate([self.model.loss.link(self.forward(x[start : start + step])) for start in starts])
+
+    def decode_labels(self, y: Array) -> Array:
+        """Convert the probabilities from `predict` to class labels (N,), with None for invalid rows."""
+        y = _expand_binary(y)
+        labels: Array = np.array(self.classes)[self._choose_classes(y)]
+        if (invalid := np.isnan(y).any(axis=1)).any():
+            labels = labels.astype(object)
+            labels[invalid] = None
+        return labels
+
+    def pack_labelled(self, batch: pa.RecordBatch, spec: DataSpec | None = None, start: int = 0) -> LabelledRows | None:
+        """Validate and pack labelled rows as training does, or return None if no row is valid.
+
+        `spec` defaults to the model's evaluation spec. `start` is the number of the first row in error messages.
         """
-        if self.data.labels is None and self.model.out_shape != (1,):
-            return z  # several answers, each its own
+        return labelled_rows(batch, self.data.checked(resolve(spec or self.data.evaluation_spec, batch.schema)), start)
+
+    def forward(self, x: Array) -> Array:
+        """Preprocess packed features and return the network outputs (N, *out_shape)."""
+        return self._run_network(self.data.preprocess(x))
+
+    def find_unseen(self, x: Array) -> dict[str, Array]:
+        """For each categorical feature, return a mask (N,) of the encoded rows with an out-of-vocabulary value."""
+        return {name: np.asarray((x[:, at] == UNSEEN).any(axis=1)) for name, at in self.vocabulary_slices.items()}
+
+    def _encode(self, batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[Array, Array]]:
+        """For each chunk of N rows, yield the network inputs of its valid rows and their mask (N,)."""
+        unseen, rows, step = Counter[str](), 0, self.chunk_rows
+        for batch in batches:
+            packing = self.data.checked(resolve(self.data.scoring_spec, batch.schema))
+            for start in range(0, max(batch.num_rows, 1), step):
+                packed, valid = packed_rows(batch.slice(start, step), packing, rows)
+                x = self.data.preprocess(packed) if len(packed) else np.empty((0, *self.data.shape), self.params.dtype)
+                unseen.update({name: int(mask.sum()) for name, mask in self.find_unseen(x).items()})
+                rows += len(valid)
+                yield x, valid
+        log_unseen_categories(unseen, rows)
+
+    def _run_network(self, x: Array) -> Array:
+        return _get_threads().outputs(self.model, self.params, x)
+
+    def _compute_columns(self, x: Array, valid: Array, schema: pa.Schema) -> dict[str, pa.Array]:
+        z, valid = _drop_nan_rows(self._run_network(x), valid)
+        y = self.model.loss.link(z)
+        values = {"prediction": y}
+        if self.probabilistic:
+            values = {"prediction": y > 0.5, "probability": y}
+            if self.outputs.raw:
+                values["raw"] = self._compute_raw(z, y)
+        if self.classes:
+            values["probability"] = _expand_binary(y)
+            index = self._choose_classes(values["probability"])
+            values["label"] = (self.data.labels or LabelMap(self.classes)).decode(index)
+            values["prediction"] = index if self.outputs.indexed else values["label"]
+        if self.outputs.index_by_label:
+            for name, fill in (("probability", 0.0), ("raw", ABSENT_CLASS_LOGIT)):
+                if name in schema.names:
+                    values[name] = _scatter_columns(values[name], np.array(self.classes, np.int64), fill)
+        return {f.name: _insert_nulls(_to_arrow(values[f.name], f.type), valid) for f in schema if f.name in values}
+
+    def _choose_classes(self, y: Array) -> Array:
+        """Convert probabilities (N, K) to class indices (N,), applying the thresholds."""
+        if self.outputs.thresholds:
+            thresholds = np.array(self.outputs.thresholds)
+            with np.errstate(divide="ignore", invalid="ignore"):
+                y = np.where(thresholds == 0, np.inf, y / thresholds)
+        return np.asarray(y.argmax(axis=1))
+
+    def _compute_raw(self, z: Array, y: Array) -> Array:
+        """Compute Spark ML's raw predictions from network outputs `z` and probabilities `y`.
+
+        Softmax logits are centered, because Spark's evaluators and OneVsRest rank rows by a single entry. An ensemble
+        has logits per member, so its raw predictions are derived from the mean probabilities.
+        """
+        sigmoid, tiny = self.data.labels is None or self.prediction_shape == (1,), np.finfo(y.dtype).tiny
         if z.shape != y.shape:
-            z = np.log(np.maximum(y, np.finfo(y.dtype).tiny))
+            z = np.log(np.maximum(y, tiny)) - (np.log(np.maximum(1 - y, tiny)) if sigmoid else 0)
+        if sigmoid:
+            return np.column_stack([-z, z]) if self.classes else z
         return np.asarray(z - z.mean(axis=1, keepdims=True))
 
-    def _outputs(self, batch: pa.RecordBatch) -> tuple[Array, Array]:
-        """(outputs of the M usable rows (M, ...), which rows those are (N,)), some rows after the others."""
-        packing = self.data.checked(resolve(self.data.scoring_spec, batch.schema))
-        step = max(1, PIECE_BYTES // (math.prod(self.data.shape) * self.params.itemsize))
-        z, usable = [], []
-        for at in range(0, max(batch.num_rows, 1), step):
-            x, fine = packed_rows(batch.slice(at, step), packing, at)
-            z.append(_threads().outputs(self.model, self.params, self.data.preprocess(x)))
-            usable.append(fine)
-        return np.concatenate(z), np.concatenate(usable)
-
     @property
-    def schema(self) -> T.StructType:
-        """The columns that are asked for and that this model has, by their fields in `Outputs`."""
-        kinds: dict[str, T.DataType] = {"prediction": self._prediction_type}
-        if self.probabilistic:
-            kinds |= {"probability": VECTOR, "raw": VECTOR}
-        return T.StructType([T.StructField(name, kind) for name, kind in kinds.items() if getattr(self.outputs, name)])
-
-    @property
-    def _prediction_type(self) -> T.DataType:
+    def _prediction_type(self) -> pa.DataType:
         labels = self.data.labels
         if labels is None:
-            several = self.model.loss.predicted(self.model.out_shape) not in ((1,), ())
-            return VECTOR if several else T.DoubleType()
-        if self.outputs.indexed:
-            return T.DoubleType()
-        if any(type(label) is int and abs(label) > EXACT for label in labels.classes):
-            return T.LongType()
-        return {str: T.StringType(), bool: T.BooleanType()}.get(labels.type, T.DoubleType())
+            return pa.float64() if self.prediction_shape in ((), (1,)) else DOUBLE_LIST
+        exact = labels.type is int and all(abs(int(label)) <= MAX_EXACT_INTEGER for label in labels.classes)
+        if self.outputs.indexed or (exact and not self.outputs.plain_types):
+            return pa.float64()
+        return LABEL_TYPES[labels.type]
 
 
-def transform(df: DataFrame, scorer: Scorer) -> DataFrame:
-    """df with the scorer's columns added; see `TrainedModel.transform`."""
-    names = {name: getattr(scorer.outputs, name) for name in scorer.schema.names}
-    known = _Names(df)
-    for name in names.values():
-        if not known.take(name):
-            raise DataError(f"column {name!r} is in the data already. Drop it, or choose another name for the new one.")
-    spec = scorer.data.scoring_spec
-    scorer.data.checked(packing_of(df, spec))  # a column that does not fit fails here, not in a task
-    if not names:
-        return df
-    columns, groups = grouped(df, spec.read_columns)
-    score = scoring_function(df.sparkSession, scorer, partial(_ungrouped, spec.read_columns, groups))
-    # Were it a plain column, Spark would move a filter on the prediction below it, with a copy of the model to evaluate
-    # twice. It leaves such a filter above a generator, and still moves those on other columns down to the files.
-    found = next(name for name in (RESULT + "_" * i for i in itertools.count()) if known.take(name))
-    scored = df.select("*", F.explode_outer(F.array(score(*columns))).alias(found))
-    results = (_result(f"{found}.{f.name}", f.dataType).alias(names[f.name]) for f in scorer.schema)
-    return scored.select("*", *results).drop(found)
-
-
-class _Names:
-    """The names of a DataFrame's columns, and those that are added, as Spark tells them apart."""
-
-    def __init__(self, df: DataFrame) -> None:
-        self._exact = str(df.sparkSession.conf.get("spark.sql.caseSensitive")).lower() == "true"
-        self._taken = set(map(self._read, df.columns))
-
-    def take(self, name: str) -> bool:
-        """Whether the name is free; from now on it is not."""
-        free = self._read(name) not in self._taken
-        self._taken.add(self._read(name))
-        return free
-
-    def _read(self, name: str) -> str:
-        return name if self._exact else name.lower()
-
-
-def scoring_function(
-    spark: SparkSession, scorer: Scorer, read: Callable[..., pa.RecordBatch], alone: str | None = None
-) -> Any:
-    """A function of columns of DataFrames: the scorer's columns as a struct, or the one that is wanted `alone`.
-
-    read: Arrow arrays of the columns that the function is called with -> the features by name.
-    """
-    model, params = for_inference(scorer.model, scorer.params)
-    shared, outputs = share_once(spark, Scorer(model, params, scorer.data)), scorer.outputs
-
-    def score(*columns: pa.Array) -> pa.Array:
-        found = replace(_received(shared), outputs=outputs).score(read(*columns))
-        freeze_modules()
-        return found if alone is None else found.field(alone)
-
-    return arrow_function(score, scorer.schema if alone is None else scorer.schema[alone].dataType)
-
-
-def _received(shared: SharedValue[Scorer]) -> Scorer:
-    """The scorer, on an executor. Errors: ConfigError naming the module of a layer or loss that is not there."""
-    try:
-        return shared.value
-    except ModuleNotFoundError as e:
-        raise ConfigError(
-            f"the model has a layer or loss from the module {e.name}, which this executor lacks. Submit its file with "
-            f'--py-files, or call spark.addArtifacts("{(e.name or "").partition(".")[0]}.py", pyfile=True) first.'
-        ) from None
+def log_unseen_categories(counts: dict[str, int], rows: int) -> None:
+    """Log the share of rows with an unseen category in each column, as a warning from UNSEEN_WARNING_SHARE on."""
+    if shares := {name: count / rows for name, count in counts.items() if count}:
+        log.log(
+            logging.WARNING if max(shares.values()) >= UNSEEN_WARNING_SHARE else logging.INFO,
+            "Categories outside the training vocabulary were scored as unknown. Share of %s rows: %s",
+            f"{rows:,}",
+            ", ".join(f"{name!r} {share:.1%}" for name, share in shares.items()),
+        )
 
 
 @cache
-def _threads() -> Threads:
-    """As many as a task has cores, in a process that keeps the memory of a batch for the next."""
+def _get_threads() -> Threads:
+    """Return the process's scoring thread pool, and let the allocator reuse memory between batches."""
     hold(USUAL)
     return Threads(cores())
 
 
-def _ungrouped(names: tuple[str, ...], groups: Groups, *columns: pa.Array) -> pa.RecordBatch:
-    return restored(pa.RecordBatch.from_arrays(list(columns), [f"c{i}" for i in range(len(columns))]), names, groups)
+def _reshape_samples(x: Array, shape: Shape) -> Array:
+    """Reshape to (N, *shape) by flattening, unflattening or changing axes of length 1. Reject other layouts."""
+    actual, expected = ([size for size in sizes if size != 1] for sizes in (x.shape[1:], shape))
+    flat = min(len(actual), len(expected)) <= 1 and math.prod(actual) == math.prod(expected)
+    if x.ndim and (actual == expected or flat or not len(x)):
+        return x.reshape(len(x), *shape)
+    hint = "Reshape or transpose the array."
+    if x.shape == tuple(shape):
+        hint = "For a single sample, add a batch axis: x[None]."
+    elif (*x.shape[2:], *x.shape[1:2]) == tuple(shape):
+        hint = "Channels must come last: np.moveaxis(x, 1, -1)."
+    raise DataError(f"The model expects an array of shape (N, {', '.join(map(str, shape))}); got {x.shape}. {hint}")
 
 
-def _result(name: str, kind: T.DataType) -> Column:
-    column = F.col(name)
-    if kind != VECTOR:
-        return column
-    from pyspark.ml.functions import array_to_vector  # brings pandas and scipy, a second of each worker's time
-
-    return F.when(column.isNotNull(), array_to_vector(column))
+def _expand_binary(y: Array) -> Array:
+    """Turn a single probability p per row into (1 - p, p). Return wider arrays unchanged."""
+    return np.column_stack([1 - y, y]) if y.shape[1:] in ((), (1,)) else y
 
 
-def _known(z: Array, usable: Array) -> tuple[Array, Array]:
-    """Outputs (M, ...) of the usable rows (N,) without those that are NaN, which are not usable either."""
-    known = ~np.isnan(z).any(axis=tuple(range(1, z.ndim)))
-    usable = usable.copy()
-    usable[usable] = known
-    return z[known], usable
+def _scatter_columns(values: Array, positions: Array, fill: float) -> Array:
+    """Move column k to `positions[k]` and fill the remaining columns."""
+    wide = np.full((len(values), positions.max() + 1), fill, values.dtype)
+    wide[:, positions] = values
+    return wide
 
 
-def _column(values: Array, usable: Array, kind: T.DataType) -> pa.Array:
-    """Values (M, ...) of the usable rows (N,) as an Arrow column of this type, with nulls for the others."""
-    if isinstance(kind, T.ArrayType):
-        size = math.prod(values.shape[1:])
-        offsets = np.arange(len(values) + 1, dtype=np.int32) * size
-        column = pa.ListArray.from_arrays(offsets, pa.array(values.ravel().astype(np.float64)))
-    else:
-        flat = values.reshape(len(values))
-        column = pa.array(flat.astype(np.float64) if isinstance(kind, T.DoubleType) else flat)
-    if usable.all():
-        return column
-    place = pa.array(np.cumsum(usable) - 1, mask=~usable)
-    return column.take(place)
+def _drop_nan_rows(z: Array, valid: Array) -> tuple[Array, Array]:
+    """Remove the rows of `z` that contain NaN, and return them as invalid in a copy of the mask."""
+    keep = ~np.isnan(z).any(axis=tuple(range(1, z.ndim)))
+    valid = valid.copy()
+    valid[valid] = keep
+    return z[keep], valid
+
+
+def _list_flagged_names(masks: dict[str, Array], rows: int) -> pa.Array:
+    """For each row, list the names whose mask is true."""
+    flags = np.array(list(masks.values()), bool).reshape(len(masks), rows).T
+    offsets = np.append(0, flags.sum(axis=1).cumsum()).astype(np.int32)
+    return pa.ListArray.from_arrays(offsets, pa.array(list(masks), pa.string()).take(np.nonzero(flags)[1]))
+
+
+def _to_arrow(values: Array, dtype: pa.DataType) -> pa.Array:
+    if dtype == DOUBLE_LIST:
+        offsets = np.arange(len(values) + 1, dtype=np.int32) * math.prod(values.shape[1:])
+        return pa.ListArray.from_arrays(offsets, pa.array(values.ravel().astype(np.float64)), type=dtype)
+    return pa.array(values.ravel().astype(np.float64) if dtype == pa.float64() else values, dtype)
+
+
+def _insert_nulls(column: pa.Array, valid: Array) -> pa.Array:
+    """Expand a column of the valid rows to all rows, with null for the invalid ones."""
+    return column if valid.all() else column.take(pa.array(np.cumsum(valid) - 1, mask=~valid))

@@ -1,58 +1,67 @@
-"""A model as a function for SQL and for DataFrames: columns in, predictions out."""
+"""Expose a model as a UDF for Spark SQL and DataFrame expressions."""
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
 import pyarrow as pa
-from pyspark.sql import SparkSession
+from pyspark.sql import Column, SparkSession
 
-from sparkdl.api.inference.scoring import Outputs, Scorer, scoring_function
+from sparkdl.api.inference.arrow_function import has_arrow_udf
+from sparkdl.api.inference.scoring import Outputs, Scorer
+from sparkdl.api.inference.session_zone import list_zoned_columns, restore_session_zone
+from sparkdl.api.inference.spark import create_scoring_udf, is_case_sensitive, match_names
 from sparkdl.data.io.arrow import is_image, is_vector
 from sparkdl.errors import ConfigError, DataError
 
-__all__ = ["sql_function"]
+__all__ = ["create_sql_function"]
 
 
-def sql_function(scorer: Scorer, wanted: Sequence[str]) -> Any:
-    """See `TrainedModel.predict_udf`."""
+def create_sql_function(scorer: Scorer, wanted: Sequence[str]) -> Callable[..., Column]:
+    """Create the UDF for `TrainedModel.predict_udf`, which returns the outputs named in `wanted`."""
     spark = SparkSession.getActiveSession()
     if spark is None:
-        raise ConfigError("A function for SQL belongs to a Spark session, and there is none. Start one first.")
-    known = replace(scorer, outputs=Outputs(raw="raw")).schema.names
+        raise ConfigError("predict_udf requires an active Spark session. Create one first.")
+    available = replace(scorer, outputs=Outputs(raw="raw", unseen="unseen")).schema.names
     for name in wanted:
-        if name not in known:
-            raise ConfigError(f"predict_udf gives {', '.join(map(repr, known))} of this model; got {name!r}.")
-    chosen: dict[str, Any] = {name: name if name in wanted else "" for name in known}
-    scorer = replace(scorer, outputs=Outputs(**chosen))
-    names = scorer.data.scoring_spec.read_columns
-    alone = wanted[0] if len(wanted) == 1 else None
-    function = scoring_function(spark, scorer, functools.partial(_features, names), alone)
+        if name not in available:
+            raise ConfigError(f"predict_udf outputs must be among {', '.join(map(repr, available))}; got {name!r}.")
+    selected: dict[str, Any] = {name: name if name in wanted else "" for name in available}
+    scorer = replace(scorer, outputs=Outputs(**selected))
+    names, case_sensitive = scorer.data.scoring_spec.read_columns, is_case_sensitive(spark)
+    zoned = [] if has_arrow_udf() else list_zoned_columns(scorer.data)
+    zone = str(spark.conf.get("spark.sql.session.timeZone"))
 
-    @functools.wraps(function)  # with the attributes by which Spark registers it
-    def predict(*columns: Any) -> Any:
-        _check_count(names, len(columns))  # here, where the mistake is, and not in a task
-        return function(*columns)
+    def to_batch(*columns: pa.Array) -> pa.RecordBatch:
+        return restore_session_zone(_name_arguments(names, columns, case_sensitive), zoned, zone)
+
+    udf = create_scoring_udf(spark, scorer, to_batch, wanted[0] if len(wanted) == 1 else None)
+
+    @functools.wraps(udf)  # copies the attributes that spark.udf.register reads
+    def predict(*columns: Column | str) -> Any:
+        if len(columns) != 1:  # a single argument may be a struct
+            _check_argument_count(names, len(columns))
+        return udf(*columns)
 
     return predict
 
 
-def _features(names: Sequence[str], *columns: pa.Array) -> pa.RecordBatch:
-    """What a query calls the function with, by name: the columns in their order, or one struct of them."""
-    kind = columns[0].type
-    if len(columns) == 1 and pa.types.is_struct(kind) and not (is_vector(kind) or is_image(kind)):
-        return pa.RecordBatch.from_struct_array(columns[0])
-    _check_count(names, len(columns), struct=False)
+def _name_arguments(names: Sequence[str], columns: Sequence[pa.Array], case_sensitive: bool) -> pa.RecordBatch:
+    """Build a feature batch from positional UDF arguments or from a single struct argument."""
+    dtype = columns[0].type
+    if len(columns) == 1 and pa.types.is_struct(dtype) and not (is_vector(dtype) or is_image(dtype)):
+        fields = match_names([field.name for field in dtype], names, case_sensitive)
+        return pa.RecordBatch.from_arrays(columns[0].flatten(), fields)
+    _check_argument_count(names, len(columns))
     return pa.RecordBatch.from_arrays(list(columns), list(names))
 
 
-def _check_count(names: Sequence[str], given: int, struct: bool = True) -> None:
-    """Raise DataError for a wrong number of columns, of which a single one may be a struct of all."""
-    if given != len(names) and not (struct and given == 1):
+def _check_argument_count(names: Sequence[str], count: int) -> None:
+    if count != len(names):
         raise DataError(
-            f"the model takes {len(names)} columns in this order: {', '.join(names)}; got {given}. Or give it one that "
-            "has them by name, as struct(*) does."
+            f"The model takes {len(names)} columns in this order: {', '.join(names)}; got {count}. Pass all of them, "
+            "or one struct that contains them by name, such as struct(*)."
         )

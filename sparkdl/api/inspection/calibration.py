@@ -1,32 +1,35 @@
-"""Two classes: whether probabilities are right, and what each threshold gives, from one histogram of predictions."""
+"""Calibration curves and threshold metrics for binary classifiers, computed from a histogram of probabilities."""
 
 from __future__ import annotations
 
 import functools
+import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._plotting import create_subplots, escape_label, save_figure
+from sparkdl._text import format_table
+from sparkdl._typing import Array, Label, Shape
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.api.inspection.evaluate import figures, over_rows
-from sparkdl.errors import ConfigError, InvalidValueError, MissingDependencyError
+from sparkdl.api.inspection.evaluate import aggregate_rows, sum_metrics
+from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.train import Metric, MetricSet
 from sparkdl.train.metrics.base import ratio
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-__all__ = ["Calibration", "Level", "ThresholdRow", "calibration_of"]
+__all__ = ["Calibration", "Level", "ThresholdRow", "compute_calibration"]
 
-BINS = 1000  # of the probabilities, so that a threshold has three digits
-USUAL = tuple(i / 20 for i in range(1, 20))
+BINS = 1000  # histogram bins, which resolve thresholds to three decimals
+DEFAULT_THRESHOLDS = tuple(i / 20 for i in range(1, 20))
 
 
 class Level(NamedTuple):
-    """Rows with about the same prediction: its mean, the share that is of the class, and how many they are."""
+    """One bin of a calibration curve: mean predicted probability, observed positive rate and weighted row count."""
 
     predicted: float
     observed: float
@@ -34,9 +37,10 @@ class Level(NamedTuple):
 
 
 class ThresholdRow(NamedTuple):
-    """What comes of taking rows with at least this probability as of the class; flagged: the share of all rows.
+    """Metrics obtained by predicting the positive class when its probability is at least `threshold`.
 
-    precision is None where no row is flagged, recall where none is of the class.
+    `flagged` is the fraction of rows predicted positive. `precision` is None if there are no such rows, and `recall` is
+    None if the data has no positive rows.
     """
 
     threshold: float
@@ -48,103 +52,117 @@ class ThresholdRow(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class Calibration:
-    """Predictions of one of two classes, `label`, against what the rows are, by weight where rows have one.
+    """Predicted probabilities compared with true labels. Returned by `TrainedModel.calibration`.
 
-    counts (3, BINS): for each interval of the probability the rows of the other class, those of this class, and the sum
-    of the probabilities.
+    Attributes:
+        label: The positive class.
+        counts: Weighted histogram of shape (3, BINS): negative rows, positive rows and the sum of probabilities.
     """
 
-    label: Any
+    label: Label
     counts: Array
 
     def curve(self, levels: int = 10) -> list[Level]:
-        """The calibration curve: rows in `levels` equal intervals of the probability, those without rows left out."""
-        ends = np.arange(levels) * BINS // levels
-        others, ours, sums = np.add.reduceat(self.counts, ends, axis=1)
-        found = zip(others + ours, ours, sums, strict=True)
-        return [Level(ratio(total, n), ratio(of, n), float(n)) for n, of, total in found if n > 0]
+        """Compute the calibration curve.
 
-    def thresholds(self, values: Sequence[float] = USUAL) -> list[ThresholdRow]:
-        """Precision, recall, F1 and the share of flagged rows for thresholds in 0..1, to three digits."""
-        others, ours = self.counts[:2]
+        Args:
+            levels: Number of equal-width probability bins.
+
+        Returns:
+            One point per non-empty bin.
+        """
+        starts = np.arange(levels) * BINS // levels
+        negatives, positives, sums = np.add.reduceat(self.counts, starts, axis=1)
+        bins = zip(negatives + positives, positives, sums, strict=True)
+        return [Level(ratio(total, n), ratio(hits, n), float(n)) for n, hits, total in bins if n > 0]
+
+    def thresholds(self, values: Sequence[float] = DEFAULT_THRESHOLDS) -> list[ThresholdRow]:
+        """Compute precision, recall, F1 and the predicted positive rate at decision thresholds.
+
+        Args:
+            values: Thresholds, which are rounded to three decimals.
+
+        Returns:
+            One row per threshold.
+
+        Raises:
+            ValueError: If a threshold is outside [0, 1].
+        """
+        negatives, positives = self.counts[:2]
         table = []
         for value in values:
             if not 0 <= value <= 1:
-                raise InvalidValueError(f"A threshold is a probability in [0, 1]; got {value}.")
-            at = round(value * BINS)
-            wrong, right = others[at:].sum(), ours[at:].sum()
-            f1 = ratio(2 * right, wrong + right + ours.sum())
-            shares = (
-                _share(right, wrong + right),
-                _share(right, ours.sum()),
+                raise InvalidValueError(f"Thresholds must be in [0, 1]; got {value}.")
+            first_bin = round(value * BINS)
+            fp, tp = negatives[first_bin:].sum(), positives[first_bin:].sum()
+            f1 = ratio(2 * tp, fp + tp + positives.sum())
+            metrics = (
+                _divide_or_none(tp, fp + tp),
+                _divide_or_none(tp, positives.sum()),
                 f1,
-                ratio(wrong + right, self.counts[:2].sum()),
+                ratio(fp + tp, self.counts[:2].sum()),
             )
-            table.append(ThresholdRow(at / BINS, *shares))
+            table.append(ThresholdRow(first_bin / BINS, *metrics))
         return table
 
     def __repr__(self) -> str:
-        lines = [f"predictions of {self.label!r}", "", "predicted  observed        rows"]
-        lines += [f"{level.predicted:9.3f}  {level.observed:8.3f}  {level.rows:10,.0f}" for level in self.curve()]
-        lines += ["", "threshold  precision  recall     F1  flagged"]
-        lines += [
-            f"{t:9.2f}  {_cell(p):>9}  {_cell(r):>6}  {f1:5.3f}  {share:7.2%}"
-            for t, p, r, f1, share in self.thresholds()
-        ]
-        return "\n".join(lines)
+        curve = [(f"{p:.3f}", f"{observed:.3f}", f"{rows:,.0f}") for p, observed, rows in self.curve()]
+        thresholds = [(f"{row[0]:.2f}", *map(_format_cell, row[1:4]), f"{row[4]:.2%}") for row in self.thresholds()]
+        tables = [Level._fields, *curve], [("threshold", "precision", "recall", "F1", "flagged"), *thresholds]
+        return "\n\n".join([f"predictions of {self.label!r}", *(format_table(rows, align=">") for rows in tables)])
 
     def to_json(self) -> dict[str, Any]:
-        """Both tables as plain values."""
+        """Return the calibration curve and the threshold metrics as a JSON-serializable dict."""
         curve, thresholds = ([row._asdict() for row in rows] for rows in (self.curve(), self.thresholds()))
         return {"label": self.label, "curve": curve, "thresholds": thresholds}
 
-    def plot(self, path: str | None = None) -> Figure:
-        """The curve beside its ideal, and precision and recall over thresholds; written to `path` if given.
+    def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
+        """Plot the calibration curve, and precision and recall against the threshold.
 
-        Errors: ImportError naming the extra where matplotlib is missing.
+        Args:
+            path: Optional image file to write (.png, .svg or .pdf).
+
+        Returns:
+            The matplotlib figure.
+
+        Raises:
+            ImportError: If matplotlib is not installed.
         """
-        try:
-            from matplotlib import pyplot
-        except ImportError as e:
-            raise MissingDependencyError("Calibration.plot needs matplotlib: pip install 'sparkdl-train[plot]'.") from e
-        fig, (left, right) = pyplot.subplots(1, 2, figsize=(9, 4), layout="constrained")
+        fig, (left, right) = create_subplots(1, 2, figsize=(9, 4))
         levels, table = self.curve(), self.thresholds(np.linspace(0, 1, 101).tolist())
         left.plot([0, 1], [0, 1], color="tab:gray", lw=1, ls="--")
         left.plot([level.predicted for level in levels], [level.observed for level in levels], marker="o")
-        left.set(xlabel=f"predicted probability of {self.label}", ylabel="share of the rows")
+        left.set(xlabel=f"predicted probability of {escape_label(self.label)}", ylabel="observed frequency")
         for name in ("precision", "recall", "flagged"):
             points = [(row.threshold, value) for row in table if (value := getattr(row, name)) is not None]
             right.plot([x for x, _ in points], [y for _, y in points], label=name)
         right.set(xlabel="threshold")
         right.legend(frameon=False)
-        pyplot.close(fig)  # a notebook shows the returned figure, once
-        if path is not None:
-            fig.savefig(path, dpi=150)
-        return fig
+        return save_figure(fig, path)
 
 
-def _share(part: Any, whole: Any) -> float | None:
+def _divide_or_none(part: Any, whole: Any) -> float | None:
     return float(part / whole) if whole else None
 
 
-def _cell(value: float | None) -> str:
+def _format_cell(value: float | None) -> str:
     return "" if value is None else f"{value:.3f}"
 
 
-def calibration_of(scorer: Scorer, data: Any, workers: int) -> Calibration:
-    """The calibration of a model for two classes, in one pass over the data."""
+def compute_calibration(scorer: Scorer, data: Any, workers: int) -> Calibration:
+    """Compute a binary classifier's calibration in one pass over the data."""
     model, labels = scorer.model, scorer.data.labels
     try:
-        chosen = MetricSet(model.loss, (_Histogram(),), model.out_shape)
+        metrics = MetricSet(model.loss, (_Histogram(),), model.out_shape)
     except ValueError as e:
-        raise ConfigError(f"Calibration is for models of two classes. {e}") from e
-    sums = over_rows(scorer, data, functools.partial(figures, chosen), chosen.size, workers)
+        raise ConfigError(f"Calibration requires a classifier with two classes. {e}") from e
+    sums, _ = aggregate_rows(scorer, data, functools.partial(sum_metrics, metrics), metrics.size, workers)
     return Calibration(1 if labels is None else labels.classes[1], sums[-3 * BINS :].reshape(3, BINS))
 
 
 @dataclass(frozen=True)
 class _Histogram(Metric):
-    """The counts of a `Calibration`."""
+    """Accumulates the histogram stored in `Calibration.counts`."""
 
     target = "classes"
 
@@ -154,14 +172,14 @@ class _Histogram(Metric):
 
     def size(self, out_shape: Shape) -> int:
         if tuple(out_shape) not in ((1,), (2,)):
-            raise InvalidValueError(f"Predictions here have shape {tuple(out_shape)}.")
+            raise InvalidValueError(f"Predictions must have shape (1,) or (2,); got {tuple(out_shape)}.")
         return 3 * BINS
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
         p = pred[:, -1].astype(np.float64)
-        place = (p * BINS).astype(np.int64).clip(0, BINS - 1)
-        acc[: 2 * BINS] += np.bincount(y * BINS + place, w, 2 * BINS)
-        acc[2 * BINS :] += np.bincount(place, w * p, BINS)
+        bins = (p * BINS).astype(np.int64).clip(0, BINS - 1)
+        acc[: 2 * BINS] += np.bincount(y * BINS + bins, w, 2 * BINS)
+        acc[2 * BINS :] += np.bincount(bins, w * p, BINS)
 
     def result(self, acc: Array) -> list[Any]:
         return list(acc)

@@ -1,58 +1,99 @@
-"""One pass of a model over labelled data, wherever they lie: sums of each shard, added up in memory that is bounded."""
+"""Distributed evaluation: reduce each shard of labelled data to a vector of sums, then add the vectors."""
 
 from __future__ import annotations
 
 import functools
+import logging
 from collections.abc import Callable, Iterator
-from typing import Any
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.api.inference.scoring import Scorer
-from sparkdl.api.sources import spooled
+from sparkdl.api.inference.scoring import Scorer, log_unseen_categories
+from sparkdl.api.sources import is_spark_frame, spooled
 from sparkdl.backends.base import Remote
-from sparkdl.data import Handle, ShardReader
+from sparkdl.data import Handle, LabelMap, ShardReader
+from sparkdl.errors import DataError
 from sparkdl.strategies.tree_aggregate import tree_depth
-from sparkdl.train import MetricSet, Part
+from sparkdl.train import Metric, MetricSet, Part
 
-__all__ = ["Batches", "Count", "figures", "over_rows"]
+if TYPE_CHECKING:
+    from sparkdl.api.inference.inputs import Dataset
 
-Batches = Iterator[tuple[Array, Array, Array | None]]  # x as the network takes them, y, weights
-Count = Callable[[Scorer, int, Batches], Array]  # (model, number of the shard, its rows) -> float64 sums (size,)
+__all__ = ["Batches", "ShardReducer", "aggregate_rows", "evaluate", "sum_metrics"]
+
+log = logging.getLogger(__name__)
+
+Batches = Iterator[tuple[Array, Array, Array | None]]  # encoded features, targets, weights
+ShardReducer = Callable[[Scorer, int, Batches], Array]  # (scorer, shard index, batches) -> float64 sums
 
 
-def over_rows(scorer: Scorer, data: Any, count: Count, size: int, workers: int = 0) -> Array:
-    """What `count` makes of the rows of each shard, summed (size,).
+def evaluate(scorer: Scorer, data: Dataset, metrics: tuple[Metric, ...], workers: int) -> dict[str, Any]:
+    """Compute the loss and metrics on labelled data. See `TrainedModel.evaluate`."""
+    metric_set = MetricSet(scorer.model.loss, metrics, scorer.model.out_shape)
+    sums, excluded = aggregate_rows(scorer, data, functools.partial(sum_metrics, metric_set), metric_set.size, workers)
+    return metric_set.results(sums) | ({"unseen_label_rows": excluded} if excluded else {})
 
-    data: a DataFrame, a pyarrow Table or a path. A shard's rows come in the order of their hashes, which is as good as
-    a random one, however the data were sorted.
+
+def aggregate_rows(
+    scorer: Scorer, data: Dataset, reducer: ShardReducer, size: int, workers: int = 0
+) -> tuple[Array, int]:
+    """Apply `reducer` to each shard. Rows arrive in hash order, which is effectively random.
+
+    Returns:
+        The sum (size,) of the results, and the number of rows excluded because their label is not a known class.
     """
-    info = scorer.data
+    info, spec = scorer.data, scorer.data.evaluation_spec
+    if is_spark_frame(data):
+        from sparkdl.api.inference.spark import select_inputs
+
+        data = select_inputs(data, info, spec.read_columns)
+    labels = None if info.labels is None else replace(info.labels, grows=True)  # unseen labels get the next indices
+    classes = 0 if labels is None else len(labels.classes)
     with (
-        spooled(data, info.evaluation_spec, labels=info.labels, preprocess=info.preprocess, workers=workers) as (
-            backend,
-            shards,
-        ),
-        backend.share((Scorer(scorer.model, scorer.params, shards.info), count)) as shared,
+        spooled(data, spec, labels=labels, preprocess=info.preprocess, workers=workers, info=info) as (backend, shards),
+        backend.share((Scorer(scorer.model, scorer.params, shards.info), reducer)) as shared,
     ):
         depth = tree_depth(len(shards.handles), 8 * size, backend.max_result_bytes)
-        part = backend.tree_aggregate(shards, functools.partial(_counted, shared), Part.plus, depth)
-    return part.metrics
+        total = backend.tree_aggregate(shards, functools.partial(_reduce_shard, shared, classes), Part.plus, depth)
+    rows, excluded, *unseen = map(int, total.metrics[size:])
+    log_unseen_categories(dict(zip(scorer.vocabulary_slices, unseen, strict=True)), rows)
+    if excluded and labels is not None and shards.info.labels is not None:
+        _report_unseen_labels(labels, shards.info.labels, excluded, rows)
+    return total.metrics[:size], excluded
 
 
-def figures(chosen: MetricSet, scorer: Scorer, part: int, batches: Batches) -> Array:
-    """The sums of a set of metrics; a `Count`, once it knows the set."""
-    acc = chosen.zeros()
+def sum_metrics(metrics: MetricSet, scorer: Scorer, shard: int, batches: Batches) -> Array:
+    """Accumulate the loss and metric sums of one shard."""
+    sums = metrics.zeros()
     for x, y, w in batches:
-        chosen.update(acc, scorer.model.outputs(scorer.params, x), y, w)
-    return acc
+        metrics.update(sums, scorer.model.outputs(scorer.params, x), y, w)
+    return sums
 
 
-def _counted(shared: Remote[tuple[Scorer, Count]], handle: Handle) -> Part:
-    scorer, count = shared.value
-    reader = ShardReader(handle, scorer.data)
-    rows = reader.train_chunks(scorer.model.rows_at_once(scorer.params.dtype))
-    sums = count(scorer, handle.part, rows)
-    reader.close()
-    return Part(np.zeros(0, scorer.params.dtype), sums)
+def _report_unseen_labels(trained: LabelMap, extended: LabelMap, excluded: int, rows: int) -> None:
+    example = extended.classes[len(trained.classes)]
+    problem = f"{excluded:,} of {rows:,} rows have a label, such as {example!r}, that is not one of {trained.listed}."
+    if excluded == rows:
+        raise DataError(f"{problem} Labels must be spelled as in the training data.")
+    log.warning("%s These rows are excluded from the metrics.", problem)
+
+
+def _reduce_shard(shared: Remote[tuple[Scorer, ShardReducer]], classes: int, handle: Handle) -> Part:
+    """Return the reducer's sums, followed by the counts of rows, unseen labels and unseen categories per feature."""
+    scorer, reducer = shared.value
+    reader, counts = ShardReader(handle, scorer.data), np.zeros(2 + len(scorer.vocabulary_slices))
+
+    def read_batches() -> Batches:
+        for x, y, w in reader.train_chunks(min(scorer.chunk_rows, scorer.model.rows_at_once(scorer.params.dtype))):
+            keep = y < classes if classes else np.ones(len(y), bool)
+            counts[:] += [len(y), (~keep).sum(), *(mask.sum() for mask in scorer.find_unseen(x).values())]
+            yield (x, y, w) if keep.all() else (x[keep], y[keep], None if w is None else w[keep])
+
+    try:
+        sums = reducer(scorer, handle.part, read_batches())
+    finally:
+        reader.close()
+    return Part(np.zeros(0, scorer.params.dtype), np.concatenate([sums, counts]))

@@ -1,10 +1,11 @@
-"""Which columns a model goes by: how much worse it predicts when a column's values change places among the rows."""
+"""Permutation feature importance."""
 
 from __future__ import annotations
 
 import functools
 import itertools
 import math
+import os
 import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
@@ -12,11 +13,14 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from sparkdl._plotting import create_subplots, escape_label, save_figure
+from sparkdl._text import format_table
 from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.api.inspection.evaluate import Batches, over_rows
+from sparkdl.api.inspection.evaluate import Batches, aggregate_rows
+from sparkdl.config import from_python
 from sparkdl.data import DataInfo
-from sparkdl.errors import ConfigError, DataError, MissingDependencyError
+from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs
 from sparkdl.train import Metric, MetricSet
 from sparkdl.train.callbacks.monitor import direction
@@ -30,9 +34,12 @@ __all__ = ["Importance", "permutation_importance"]
 
 @dataclass(frozen=True)
 class Importance:
-    """By how much a metric worsens without what each column tells, the most important column first.
+    """Permutation feature importance. Returned by `TrainedModel.importance`.
 
-    score: the metric on the rows as they are. columns: for each column, the difference in each repetition.
+    Attributes:
+        metric: Name of the metric.
+        score: Value of the metric without shuffling.
+        columns: For each feature, how much the metric worsened in each shuffle. The most important feature is first.
     """
 
     metric: str
@@ -40,99 +47,105 @@ class Importance:
     columns: Mapping[str, Sequence[float]]
 
     def __repr__(self) -> str:
-        width = max(map(len, self.columns))
-        rows = (f"{name:{width}}  {mean:10.4g} ± {spread:.2g}" for name, mean, spread in self.rows())
-        head = f"{self.metric} {self.score:.4g}; without what a column tells, worse by (mean ± standard deviation)"
-        return "\n".join([head, *rows])
+        table = format_table([(name, f"{mean:.4g}", f"± {std:.2g}") for name, mean, std in self.rows()], align="<><")
+        return f"{self.metric} {self.score:.4g}; permutation importance (mean ± standard deviation)\n{table}"
 
     def rows(self) -> list[tuple[str, float, float]]:
-        """Each column with the mean and the deviation of its differences."""
-        return [(name, statistics.fmean(found), statistics.pstdev(found)) for name, found in self.columns.items()]
+        """Return (feature, mean importance, standard deviation) for each feature."""
+        return [(name, statistics.fmean(changes), statistics.pstdev(changes)) for name, changes in self.columns.items()]
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values."""
+        """Return the result as a JSON-serializable dict."""
         return asdict(self)
 
-    def plot(self, path: str | None = None, most: int = 30) -> Figure:
-        """Bars for the `most` important columns, with deviations; written to `path` (.png, .svg, .pdf) if given.
+    def plot(self, path: str | os.PathLike[str] | None = None, most: int = 30) -> Figure:
+        """Plot the importances as a bar chart with standard deviations.
 
-        Errors: ImportError naming the extra where matplotlib is missing.
+        Args:
+            path: Optional image file to write (.png, .svg or .pdf).
+            most: Maximum number of features to show.
+
+        Returns:
+            The matplotlib figure.
+
+        Raises:
+            ImportError: If matplotlib is not installed.
         """
-        try:
-            from matplotlib import pyplot
-        except ImportError as e:
-            raise MissingDependencyError("Importance.plot needs matplotlib: pip install 'sparkdl-train[plot]'.") from e
-        names, means, spreads = zip(*self.rows()[:most], strict=True)
-        fig, ax = pyplot.subplots(figsize=(6.4, 1.2 + 0.25 * len(names)), layout="constrained")
-        ax.barh(names, means, xerr=spreads, color="tab:blue", ecolor="tab:gray")
+        names, means, stds = zip(*self.rows()[:most], strict=True)
+        fig, ax = create_subplots(figsize=(6.4, 1.2 + 0.25 * len(names)))
+        ax.barh(range(len(names)), means, xerr=stds, tick_label=list(map(escape_label, names)), ecolor="tab:gray")
         ax.invert_yaxis()
-        ax.set_xlabel(f"{self.metric} worse by")
-        pyplot.close(fig)  # a notebook shows the returned figure, once
-        if path is not None:
-            fig.savefig(path, dpi=150)
-        return fig
+        ax.set_xlabel(f"permutation importance ({escape_label(self.metric)})")
+        return save_figure(fig, path)
 
 
 def permutation_importance(
-    scorer: Scorer, data: Any, metric: Metric | None, repeats: int, rows: int, seed: int, workers: int
+    scorer: Scorer,
+    data: Any,
+    metric: Metric | str | Mapping[str, Any] | None,
+    repeats: int,
+    rows: int,
+    seed: int,
+    workers: int,
 ) -> Importance:
-    """Permutation importance (Breiman 2001) over about `rows` rows; see `TrainedModel.importance`.
+    """Compute permutation importance on about `rows` rows. See `TrainedModel.importance`.
 
-    Values change places among the rows of a batch, about a thousand that have nothing in common.
+    Values are shuffled within batches of up to 1,024 rows, which are in hash order and therefore unrelated.
     """
     if repeats < 1 or rows < 1:
-        raise ConfigError(f"Importance takes at least one repetition and one row; got repeats={repeats}, rows={rows}.")
-    columns = _columns(scorer.data)
+        raise ConfigError(f"importance requires repeats >= 1 and rows >= 1; got repeats={repeats}, rows={rows}.")
+    columns = _locate_features(scorer.data)
     model = scorer.model
     if metric is None:
         metric = MeanSquaredError() if model.loss.target == "values" and not model.loss.from_logits else LogLoss()
-    chosen = MetricSet(model.loss, (metric,), model.out_shape)
-    better = direction(metric.name)
-    size = (1 + len(columns) * repeats) * chosen.size
-    count = functools.partial(_permuted, chosen, tuple(columns.values()), repeats, rows, seed)
-    sums = over_rows(scorer, data, count, size, workers).reshape(-1, chosen.size)
+    metrics = MetricSet(model.loss, (from_python(Metric, metric, "metric"),), model.out_shape)
+    (metric,) = metrics.metrics
+    sign = direction(metric.name)
+    size = (1 + len(columns) * repeats) * metrics.size
+    reducer = functools.partial(_sum_shuffled_metrics, metrics, tuple(columns.values()), repeats, rows, seed)
+    sums = aggregate_rows(scorer, data, reducer, size, workers)[0].reshape(-1, metrics.size)
     if not sums[0].any():
-        raise DataError("importance needs rows that count; all of these have the weight 0. Check data.weight.")
-    score, *others = (chosen.results(acc)[metric.name] for acc in sums)
-    worse = (better * (score - np.reshape(others, (len(columns), repeats)))).tolist()
-    found = dict(zip(columns, worse, strict=True))
-    return Importance(metric.name, score, dict(sorted(found.items(), key=lambda item: -math.fsum(item[1]))))
+        raise DataError("importance requires rows with a positive weight; all rows have weight 0.")
+    score, *shuffled_scores = (metrics.results(acc)[metric.name] for acc in sums)
+    changes = (sign * (score - np.reshape(shuffled_scores, (len(columns), repeats)))).tolist()
+    by_feature = dict(zip(columns, changes, strict=True))
+    return Importance(metric.name, score, dict(sorted(by_feature.items(), key=lambda item: -math.fsum(item[1]))))
 
 
-def _columns(info: DataInfo) -> dict[str, slice]:
-    """The columns of the table, and where their values lie in a sample."""
+def _locate_features(info: DataInfo) -> dict[str, slice]:
+    """Map each feature name to its slice of an encoded row."""
     if isinstance(info.shape, Inputs):
         return {part.name: at for part, at in info.shape.slices()}
     names = info.spec.features
     if len(info.shape) != 1:
-        raise ConfigError(f"Importance is that of a table's columns; samples here have shape {tuple(info.shape)}.")
+        raise ConfigError(f"importance requires tabular or one-dimensional samples; got shape {tuple(info.shape)}.")
     if len(names) != info.shape[0]:
         names = tuple(f"{names[0]}[{i}]" for i in range(info.shape[0]))
     return {name: slice(i, i + 1) for i, name in enumerate(names)}
 
 
-def _permuted(
-    chosen: MetricSet,
+def _sum_shuffled_metrics(
+    metrics: MetricSet,
     columns: Sequence[slice],
     repeats: int,
     rows: int,
     seed: int,
     scorer: Scorer,
-    part: int,
+    shard: int,
     batches: Batches,
 ) -> Array:
-    """Sums of the metrics over the rows as they are, then for each column and repetition."""
-    acc, seen = np.zeros((1 + len(columns) * repeats, chosen.size)), 0
-    most = math.ceil(rows / len(scorer.data.train_counts))  # of this shard
+    """Accumulate one shard's metric sums: first unshuffled, then for each column and repeat."""
+    acc, seen = np.zeros((1 + len(columns) * repeats, metrics.size)), 0
+    quota = math.ceil(rows / len(scorer.data.train_counts))
     for x, y, w in batches:
-        x, y, w = x[: most - seen], y[: most - seen], None if w is None else w[: most - seen]
-        chosen.update(acc[0], scorer.model.outputs(scorer.params, x), y, w)
-        rng = np.random.default_rng((seed, part, seen))
+        x, y, w = x[: quota - seen], y[: quota - seen], None if w is None else w[: quota - seen]
+        metrics.update(acc[0], scorer.model.outputs(scorer.params, x), y, w)
+        rng = np.random.default_rng((seed, shard, seen))
         for i, (at, _) in enumerate(itertools.product(columns, range(repeats))):
-            changed = x.copy()
-            changed[:, at] = x[rng.permutation(len(x)), at]
-            chosen.update(acc[1 + i], scorer.model.outputs(scorer.params, changed), y, w)
+            shuffled = x.copy()
+            shuffled[:, at] = x[rng.permutation(len(x)), at]
+            metrics.update(acc[1 + i], scorer.model.outputs(scorer.params, shuffled), y, w)
         seen += len(x)
-        if seen >= most:
+        if seen >= quota:
             break
     return acc.reshape(-1)

@@ -1,49 +1,72 @@
-"""The version in service as a registered model of MLflow, under the alias "champion".
+"""Mirror the production model version to MLflow's registry under the alias "champion".
 
-The folder of versions stays what counts. The mirror is brought up to date after every night and every rollback, and
-what one of them could not reach is made up for by the next.
+sparkdl's registry remains the source of truth. The mirror is synchronized after every retraining run and rollback, so
+the next one repairs a failed synchronization.
 """
 
 from __future__ import annotations
 
+import hashlib
+import posixpath
 from typing import Any
 
 from sparkdl.api import load
 from sparkdl.lake.registry.store import Registry, Version
-from sparkdl.tracking.mlflow_model import experiment_of, mlflow_client, upload_model
+from sparkdl.tracking.mlflow_model import create_client, ensure_experiment, ensure_registered_model, upload_model
 
 __all__ = ["mirror"]
 
-ALIAS, TAG, EXPERIMENT = "champion", "sparkdl_version", "sparkdl"
+ALIAS, EXPERIMENT = "champion", "sparkdl"
+VERSION_TAG, DIGEST_TAG = "sparkdl_version", "sparkdl_sha256"
 
 
 def mirror(registry: Registry, uri: str) -> str | None:
-    """Give the alias to the version in service, which is uploaded if MLflow does not have it yet.
+    """Point MLflow's "champion" alias at the production version, uploading the model if necessary.
 
-    uri: of the tracking server or database. Returns MLflow's own number of the version; None where none serves.
+    Args:
+        registry: The registry to mirror.
+        uri: MLflow tracking server or database.
 
-    Errors: ConfigError where the package mlflow is missing; MLflow's own.
+    Returns:
+        MLflow's version number, or None if no version is in production.
+
+    Raises:
+        ConfigError: If MLflow is not installed or the URI is invalid.
+        mlflow.MlflowException: If MLflow rejects a request.
     """
-    client, version = mlflow_client(uri, "registry.mlflow"), registry.current()
+    client, version = create_client(uri, "registry.mlflow", registry.name), registry.current()
     if version is None:
         return None
-    found = client.search_model_versions(f"name = '{registry.name}'")
-    number = next((v.version for v in found if v.tags.get(TAG) == version.name), None)
-    if number is None:
-        number = _uploaded(client, registry, version)
-        client.set_model_version_tag(registry.name, number, TAG, version.name)
+    # A recreated registry reuses version numbers, so match by content. model.json includes the weights' checksum.
+    digest = hashlib.sha256(registry.files.read_bytes(posixpath.join(version.model, "model.json"))).hexdigest()
+    tags = {VERSION_TAG: version.name, DIGEST_TAG: digest}
+    ensure_registered_model(client, registry.name)
+    number = _find_version(client, registry.name, tags) or _upload_version(client, registry.name, version, tags)
     client.set_registered_model_alias(registry.name, ALIAS, number)
-    return str(number)
+    return number
 
 
-def _uploaded(client: Any, registry: Registry, version: Version) -> str:
-    """MLflow's number of the version, once its files and figures are there."""
-    found = version.about.get("evaluation") or {}
-    tags = {name: str(version.about.get(name)) for name in ("as_of", "parent")}
-    run = client.create_run(experiment_of(client, EXPERIMENT), run_name=f"{registry.name} {version.name}", tags=tags)
-    if found:
-        client.log_metric(run.info.run_id, found["metric"], found["score"]["challenger"])
-    number = upload_model(client, run.info.run_id, load(version.model), registry.name)
+def _find_version(client: Any, name: str, tags: dict[str, str]) -> str | None:
+    """Return the number of a ready MLflow model version that has all `tags`, or None."""
+    quoted, token = f'"{name}"' if "'" in name else f"'{name}'", None
+    while True:
+        page = client.search_model_versions(f"name = {quoted}", page_token=token)
+        for hit in page:
+            # Unity Catalog can neither filter by tags nor return them in search results.
+            version = hit if isinstance(hit.tags, dict) else client.get_model_version(name, hit.version)
+            if version.status == "READY" and tags.items() <= version.tags.items():
+                return str(version.version)
+        if not (token := page.token):
+            return None
+
+
+def _upload_version(client: Any, name: str, version: Version, tags: dict[str, str]) -> str:
+    """Log a version's model and holdout score as a new run, and return MLflow's version number."""
+    run_tags = {key: str(version.about.get(key)) for key in ("as_of", "parent")}
+    run = client.create_run(ensure_experiment(client, EXPERIMENT), run_name=f"{name} {version.name}", tags=run_tags)
+    if evaluation := version.about.get("evaluation"):
+        client.log_metric(run.info.run_id, evaluation["metric"], evaluation["score"]["challenger"])
+    number = upload_model(client, run.info.run_id, load(version.model), name, tags=tags)
     client.set_terminated(run.info.run_id)
     assert number is not None
     return number

@@ -1,4 +1,4 @@
-"""Models in the ONNX format, written and read. Needs the extra `onnx`."""
+"""Import and export networks in ONNX format. Requires the `onnx` extra."""
 
 from sparkdl.nn.onnx.read import Imported, from_onnx
 from sparkdl.nn.onnx.write import to_onnx

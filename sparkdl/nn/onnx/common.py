@@ -1,4 +1,4 @@
-"""What reading and writing share: where axes lie, what stands for a layer that ONNX has no operator for."""
+"""Axis orders and operator tables shared by ONNX import and export."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ __all__ = [
     "Order",
     "Value",
     "channels_first",
-    "decimal",
-    "library",
-    "plain_value",
-    "steps_first",
+    "identity_order",
+    "import_onnx",
+    "shorten_float32",
+    "time_major",
 ]
 
 OPSET = 21
-DOMAIN = "sparkdl"  # of the functions that a written model brings along
+DOMAIN = "sparkdl"  # ONNX domain of the local functions embedded in exported models
 Order = tuple[int, ...]
 
 ELEMENTWISE: dict[type[Layer], str] = {
@@ -44,7 +44,7 @@ ELEMENTWISE: dict[type[Layer], str] = {
 }
 
 
-# Functions of `Elementwise` that are operators; those that round are written as a Cast there and back.
+# `Elementwise` functions with an ONNX operator. Precision-reducing functions are exported as two Casts instead.
 FUNCTIONS: dict[str, str] = {
     name: name.capitalize()
     for name in [
@@ -70,7 +70,7 @@ FUNCTIONS: dict[str, str] = {
 
 
 class GateLayout(NamedTuple):
-    """A recurrent operator, its gates each by their place among ours, and the options it needs."""
+    """An ONNX recurrent operator, the sparkdl index of each of its gates, and its required attributes."""
 
     op: str
     gates: tuple[int, ...]
@@ -79,62 +79,56 @@ class GateLayout(NamedTuple):
 
 LAYOUTS: dict[type[Layer], GateLayout] = {
     SimpleRNN: GateLayout("RNN", (0,), {}),
-    LSTM: GateLayout("LSTM", (1, 0, 2, 3), {}),  # o, i, f, g here; i, o, f, c there
-    GRU: GateLayout("GRU", (1, 0, 2), {"linear_before_reset": 1}),  # r, z, n here; z, r, h there
+    LSTM: GateLayout("LSTM", (1, 0, 2, 3), {}),  # sparkdl: o, i, f, g; ONNX: i, o, f, c
+    GRU: GateLayout("GRU", (1, 0, 2), {"linear_before_reset": 1}),  # sparkdl: r, z, n; ONNX: z, r, h
 }
 
 
 class Value(NamedTuple):
-    """One value, whose samples have `shape` here. Axis i of its tensor in ONNX is axis order[i] of (N, *shape).
+    """A tensor in the exported graph. Its ONNX axis i is axis `order[i]` of the sparkdl array (N, *shape).
 
-    With the order kept aside, a Transpose is written, or becomes a Permute, only where another order is called for.
+    Tracking the axis order lets the exporter emit a Transpose only when an operator requires another layout.
     """
 
     name: str
     shape: Shape
     order: Order
 
-    @property
-    def tensor_shape(self) -> Shape:
-        """The shape in ONNX, -1 for the rows."""
-        shape = (-1, *self.shape)
-        return tuple(shape[axis] for axis in self.order)
-
     def axis(self, ours: int) -> int:
-        """The tensor's axis for ours (0 is that of the rows, -1 the last)."""
+        """Convert a sparkdl axis (0 is the batch axis, -1 the last) to the axis of the ONNX tensor."""
         return self.order.index(ours % len(self.order))
 
     @property
     def in_order(self) -> bool:
-        """Whether the tensor holds its numbers in our order: axes of length 1 may stand anywhere."""
+        """Whether the tensor has sparkdl's memory order, ignoring axes of length 1."""
         shape = (0, *self.shape)
         moving = [axis for axis in self.order if shape[axis] != 1]
         return moving == sorted(moving)
 
 
-def plain_value(shape: Shape) -> Order:
-    """The order of tensors that look as they do here."""
+def identity_order(shape: Shape) -> Order:
+    """Return the axis order of an ONNX tensor that has sparkdl's layout."""
     return tuple(range(len(shape) + 1))
 
 
 def channels_first(shape: Shape) -> Order:
-    """(N, C, ...) for samples (..., C), the layout of most operators on images and sequences."""
+    """Return the axis order (N, C, ...), which ONNX convolution and pooling require, for samples (..., C)."""
     return (0, len(shape), *range(1, len(shape)))
 
 
-def steps_first(shape: Shape) -> Order:
-    """(T, N, ...) for sequences (T, ...), the layout of recurrent operators."""
+def time_major(shape: Shape) -> Order:
+    """Return the time-major axis order (T, N, ...), which ONNX recurrent operators require."""
     return (1, 0, *range(2, len(shape) + 1))
 
 
-def decimal(value: float) -> float:
-    """The shortest decimal number that float32 holds as this one: 0.1 for 0.10000000149."""
+def shorten_float32(value: float) -> float:
+    """Return the shortest decimal that rounds to the same float32, such as 0.1 for 0.10000000149."""
     return float(str(np.float32(value))) if np.float32(value) == value else float(value)
 
 
 @functools.cache
-def library() -> Any:
-    """The package onnx. Raises ImportError with the remedy where it is missing."""
+def import_onnx() -> Any:
+    """Import and return the `onnx` package, or raise ImportError with installation advice."""
     try:
         import onnx
         import onnx.helper

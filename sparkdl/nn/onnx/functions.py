@@ -1,4 +1,4 @@
-"""Functions that a written model brings along, made of standard operators: any runtime can inline them."""
+"""ONNX local functions, built from standard operators, for layers that have no operator of their own."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from sparkdl.nn.onnx.common import DOMAIN, OPSET, library
+from sparkdl.nn.onnx.common import DOMAIN, OPSET, import_onnx
 
 __all__ = ["attention", "attention_name", "log_sigmoid", "silu"]
 
@@ -14,24 +14,27 @@ Step = tuple[str, list[str], str, dict[str, Any]]  # operator, inputs, output, o
 
 
 def silu() -> Any:
-    """y = x sigmoid(x)."""
+    """Build the ONNX function y = x sigmoid(x)."""
     steps: list[Step] = [("Sigmoid", ["x"], "s", {}), ("Mul", ["x", "s"], "y", {})]
-    return _function("SiLU", ["x"], steps)
+    return _build_function("SiLU", ["x"], steps)
 
 
 def log_sigmoid() -> Any:
-    """y = -softplus(-x)."""
+    """Build the ONNX function y = -softplus(-x)."""
     steps: list[Step] = [("Neg", ["x"], "a", {}), ("Softplus", ["a"], "b", {}), ("Neg", ["b"], "y", {})]
-    return _function("LogSigmoid", ["x"], steps)
+    return _build_function("LogSigmoid", ["x"], steps)
 
 
 def attention_name(heads: int, width: int, causal: bool) -> str:
-    """The name of `attention` with these options."""
+    """Return a unique ONNX function name for this attention configuration."""
     return f"MultiHeadAttention_{heads}x{width // heads}" + ("_causal" if causal else "")
 
 
 def attention(heads: int, width: int, causal: bool) -> Any:
-    """y of `MultiHeadAttention` from x (N, T, D), W, b, Wo, bo and, if causal, a mask (T, T) to be added to scores."""
+    """Build the ONNX function for `MultiHeadAttention`.
+
+    Its inputs are x (N, T, D), W, b, Wo, bo and, if causal, an additive mask (T, T).
+    """
     d = width // heads
     steps: list[Step] = [
         ("MatMul", ["x", "W"], "xW", {}),
@@ -61,12 +64,12 @@ def attention(heads: int, width: int, causal: bool) -> Any:
         ("Add", ["yo", "bo"], "y", {}),
     ]
     inputs = ["x", "W", "b", "Wo", "bo", *(["mask"] if causal else [])]
-    return _function(attention_name(heads, width, causal), inputs, steps, ["heads", "causal", "bias"])
+    return _build_function(attention_name(heads, width, causal), inputs, steps, ["heads", "causal", "bias"])
 
 
-def _function(name: str, inputs: Sequence[str], steps: Sequence[Step], attributes: Sequence[str] = ()) -> Any:
-    """A function with the output y; `attributes` are for those who read a call of it."""
-    onnx = library()
+def _build_function(name: str, inputs: Sequence[str], steps: Sequence[Step], attributes: Sequence[str] = ()) -> Any:
+    """Build a FunctionProto with the output "y". `attributes` only serve `from_onnx` to restore the layer."""
+    onnx = import_onnx()
     nodes = [onnx.helper.make_node(op, ins, [out], name=out, **options) for op, ins, out, options in steps]
     versions = [onnx.helper.make_opsetid("", OPSET)]
     return onnx.helper.make_function(DOMAIN, name, list(inputs), ["y"], nodes, versions, list(attributes))

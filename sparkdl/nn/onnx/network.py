@@ -1,4 +1,4 @@
-"""The nodes of a network that is being read, with their parameters. Moves of numbers are joined, or cancel."""
+"""Builds the sparkdl graph during ONNX import, merging consecutive permutes and reshapes."""
 
 from __future__ import annotations
 
@@ -17,78 +17,80 @@ from sparkdl.nn.layers.shape import Flatten, Permute, Reshape
 
 __all__ = ["Network", "Samples"]
 
-FAR = 1e30  # in place of infinity, e.g. in masks: it is as far, and a mean over workers stays a number
+MAX_CONSTANT = 1e30  # replaces infinity in masks, so that averaging over workers cannot produce NaN
 
 
 class Samples(NamedTuple):
-    """What a node gives, or the input: an array (N, *shape)."""
+    """Name and per-sample shape of a node's output or of the network input."""
 
     name: str
     shape: Shape
 
 
 class Network:
-    """Nodes and parameters so far, over the input x; its methods add to them."""
+    """The sparkdl nodes and parameters imported so far, starting from the input `x`."""
 
     def __init__(self, x: Samples) -> None:
         self.input = x
         self.nodes: dict[str, Node] = {}
         self.params: dict[str, dict[str, Array]] = {}
-        self._permuted: dict[str, tuple[Samples, tuple[int, ...]]] = {}  # what a Permute made of what
+        self._permuted: dict[str, tuple[Samples, tuple[int, ...]]] = {}  # output -> (source, axis order)
         self._reshaped: dict[str, Samples] = {}
-        self._known: dict[tuple[str, object], Samples] = {}  # one move serves everybody
+        self._cache: dict[tuple[str, object], Samples] = {}  # reuses identical permutes and reshapes
         self._kinds: Counter[str] = Counter()
 
     def layer(self, layer: Layer, x: Samples, params: Mapping[str, Array] | None = None) -> Samples:
-        """layer(x). Raises ValueError where x or the parameters do not fit it."""
-        shape, found = tuple(layer.out_shape(x.shape)), dict(params or {})
+        """Add a node that applies `layer` to x. Raise ValueError if the input or parameter shapes do not match."""
+        shape, weights = tuple(layer.out_shape(x.shape)), dict(params or {})
         for name, spec in layer.specs(x.shape).items():
-            if found[name].shape != spec.shape:
-                raise InvalidValueError(f"{name} is {found[name].shape}; it must be {spec.shape} for samples {x.shape}")
-        y = Samples(self._name(kind_of(type(layer))), shape)
-        self.nodes[y.name], self.params[y.name] = Node(y.name, x.name, layer), found
+            if weights[name].shape != spec.shape:
+                raise InvalidValueError(
+                    f"weight {name} must have shape {spec.shape} for input shape {x.shape}; got {weights[name].shape}"
+                )
+        y = Samples(self._next_name(kind_of(type(layer))), shape)
+        self.nodes[y.name], self.params[y.name] = Node(y.name, x.name, layer), weights
         return y
 
     def parameter(self, array: Array, learned: bool) -> Samples:
-        """A constant for every sample."""
-        array = np.clip(array.astype(np.float32), -FAR, FAR)
+        """Add a node that outputs `array` for every sample. It is trainable if `learned` is true."""
+        array = np.clip(array.astype(np.float32), -MAX_CONSTANT, MAX_CONSTANT)
         return self.layer(Parameter(array.shape, learned), self.input, {"value": array})
 
-    def merged(self, how: Merge, xs: Sequence[Samples]) -> Samples:
-        """Several values as one."""
-        y = Samples(self._name(how), merged_shape(how, [x.shape for x in xs]))
+    def merge(self, how: Merge, xs: Sequence[Samples]) -> Samples:
+        """Add a node that combines several inputs, for example by addition or concatenation."""
+        y = Samples(self._next_name(how), merged_shape(how, [x.shape for x in xs]))
         self.nodes[y.name] = Node(y.name, tuple(x.name for x in xs), merge=how)
         return y
 
-    def permuted(self, x: Samples, order: Sequence[int]) -> Samples:
-        """x with the axes of its samples in this order."""
+    def permute(self, x: Samples, order: Sequence[int]) -> Samples:
+        """Permute the sample axes of x, merging with a preceding Permute."""
         source, before = self._permuted.get(x.name, (x, tuple(range(len(x.shape)))))
-        whole = tuple(before[i] for i in order)
-        if whole == tuple(range(len(whole))):
+        composed = tuple(before[i] for i in order)
+        if composed == tuple(range(len(composed))):
             return source
-        if (source.name, whole) not in self._known:
-            y = self._known[source.name, whole] = self.layer(Permute(whole), source)
-            self._permuted[y.name] = source, whole
-        return self._known[source.name, whole]
+        if (source.name, composed) not in self._cache:
+            y = self._cache[source.name, composed] = self.layer(Permute(composed), source)
+            self._permuted[y.name] = source, composed
+        return self._cache[source.name, composed]
 
-    def reshaped(self, x: Samples, shape: Shape) -> Samples:
-        """The numbers of x in samples of another shape."""
+    def reshape(self, x: Samples, shape: Shape) -> Samples:
+        """Reshape the samples of x, merging with a preceding Reshape."""
         source = self._reshaped.get(x.name, x)
         if source.shape == shape:
             return source
-        if (source.name, ("shape", shape)) not in self._known:
-            y = self._known[source.name, ("shape", shape)] = self.layer(_reshape(shape), source)
+        if (source.name, ("shape", shape)) not in self._cache:
+            y = self._cache[source.name, ("shape", shape)] = self.layer(_reshape(shape), source)
             self._reshaped[y.name] = source
-        return self._known[source.name, ("shape", shape)]
+        return self._cache[source.name, ("shape", shape)]
 
-    def amended(self, name: str, change: Callable[[Layer], Layer], params: Mapping[str, Array]) -> None:
-        """Change the layer of a node, and add parameters."""
+    def update_layer(self, name: str, change: Callable[[Layer], Layer], params: Mapping[str, Array]) -> None:
+        """Replace a node's layer with `change(layer)` and add parameters to it."""
         node = self.nodes[name]
         assert node.layer is not None
         self.nodes[name] = Node(name, node.inputs, change(node.layer))
         self.params[name] |= dict(params)
 
-    def _name(self, kind: str) -> str:
+    def _next_name(self, kind: str) -> str:
         self._kinds[kind] += 1
         return f"{kind}_{self._kinds[kind]}"
 

@@ -1,46 +1,65 @@
-"""From ONNX to a network and its parameters."""
+"""Convert an ONNX model to a sparkdl network and its parameters."""
 
 from __future__ import annotations
 
 import math
+import os
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input
-from sparkdl.nn.containers.graph import WHOLE, Graph, Node
+from sparkdl.nn.containers.graph import DEFAULT_INPUT, Graph, Node
 from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.layer import Layer, kind_of
 from sparkdl.nn.layout import Layout
 from sparkdl.nn.onnx.common import DOMAIN
+from sparkdl.nn.onnx.convert_comparison import COMPARISON_CONVERTERS
+from sparkdl.nn.onnx.convert_einsum import EINSUM
+from sparkdl.nn.onnx.convert_linear import LINEAR
+from sparkdl.nn.onnx.convert_math import MATH
+from sparkdl.nn.onnx.convert_pooling import POOLING_CONVERTERS
+from sparkdl.nn.onnx.convert_recurrent import RECURRENT, find_function_converter
+from sparkdl.nn.onnx.convert_resize import RESIZE_CONVERTERS
+from sparkdl.nn.onnx.convert_shape import SHAPE_CONVERTERS
 from sparkdl.nn.onnx.network import Samples
 from sparkdl.nn.onnx.operator import Operator
-from sparkdl.nn.onnx.reader import Reader, Taker
-from sparkdl.nn.onnx.simplify import simplified
-from sparkdl.nn.onnx.source import Source, opened
-from sparkdl.nn.onnx.take_choice import CHOICES
-from sparkdl.nn.onnx.take_einsum import EINSUM
-from sparkdl.nn.onnx.take_linear import LINEAR
-from sparkdl.nn.onnx.take_math import MATH
-from sparkdl.nn.onnx.take_move import MOVES
-from sparkdl.nn.onnx.take_recurrent import RECURRENT, function_of
-from sparkdl.nn.onnx.take_resize import RESIZES
-from sparkdl.nn.onnx.take_window import WINDOWS
+from sparkdl.nn.onnx.reader import Converter, Reader
+from sparkdl.nn.onnx.simplify import fuse_patterns
+from sparkdl.nn.onnx.source import Source, load_source
 from sparkdl.nn.onnx.tensors import Tensor
 
-__all__ = ["TAKERS", "Imported", "from_onnx"]
+if TYPE_CHECKING:
+    from onnx import ModelProto
 
-TAKERS = {**CHOICES, **EINSUM, **LINEAR, **MATH, **MOVES, **RECURRENT, **RESIZES, **WINDOWS}
-PROBES = 7, 11  # numbers of rows that stand for any
+__all__ = ["CONVERTERS", "Imported", "from_onnx"]
+
+CONVERTERS = {
+    **COMPARISON_CONVERTERS,
+    **EINSUM,
+    **LINEAR,
+    **MATH,
+    **SHAPE_CONVERTERS,
+    **RECURRENT,
+    **RESIZE_CONVERTERS,
+    **POOLING_CONVERTERS,
+}
+TRACE_BATCH_SIZES = 7, 11  # batch sizes used to trace a model with a dynamic batch axis
 
 
 class Imported(NamedTuple):
-    """A network, the shape of its samples, and its parameters (size of its layout,) in float32."""
+    """Result of `from_onnx`.
+
+    Attributes:
+        net: The imported network.
+        in_shape: Shape of one input sample.
+        params: Flat float32 parameter vector in the network's layout.
+    """
 
     net: Layer
     in_shape: Shape
@@ -48,43 +67,51 @@ class Imported(NamedTuple):
 
 
 def from_onnx(
-    source: Any, in_shape: Shape | None = None, channels_last: bool = False, rows: int | None = 0
+    source: str | os.PathLike[str] | bytes | ModelProto,
+    in_shape: Shape | None = None,
+    channels_last: bool = False,
+    rows: int | None = 0,
 ) -> Imported:
-    """The network of an ONNX model: a file's path, its bytes, or a ModelProto.
+    """Import an ONNX model as a trainable network.
 
-    `rows` is the axis of the inputs that holds the samples of a batch, whatever number of them the file names: 0, or 1
-    for sequences (T, N, D); None where the whole input is one sample. The network takes and gives samples along the
-    first axis. `in_shape` gives the sizes of a sample, in ONNX's order of axes, where the model leaves them open.
-    Samples are what they are in ONNX, unless `channels_last`: then images (C, H, W) become (H, W, C), as all layers
-    here have them, and no Permute is needed. Several inputs lie side by side in a record, and several outputs too,
-    each flattened, as in `Graph`.
+    A chain of layers becomes a `Sequential`, and anything else a `Graph`. Multiple inputs, and multiple outputs, are
+    flattened and concatenated. Stacked recurrent layers are imported as separate layers. Weights are trainable, while
+    scalars, masks and values derived from shapes stay fixed.
 
-    A chain of layers becomes a Sequential, anything else a Graph. What was written by `to_onnx` gives the same outputs
-    again; stacked recurrent layers come back one by one. Weights are trained on; single numbers, and what the model
-    computes from its sizes, stay as they are.
+    Args:
+        source: File path, serialized bytes or ModelProto.
+        in_shape: Shape of one sample in ONNX axis order. Required if the model has dynamic dimensions besides the
+            batch.
+        channels_last: Accept images as (H, W, C) instead of (C, H, W), which avoids a Permute layer.
+        rows: Batch axis of the ONNX inputs: 0, 1 for sequences (T, N, D), or None if there is no batch axis. The
+            imported network is always batch-first and accepts any batch size.
 
-    Raises ValueError, naming the operator, for what has no counterpart here: everything that a node says is either
-    used or refused. Raises ImportError where the extra `onnx` is missing.
+    Returns:
+        The network, its input shape and its parameters.
+
+    Raises:
+        ValueError: If the model is corrupt or uses an unsupported operator, attribute or input.
+        ImportError: If the `onnx` extra is not installed.
     """
-    found = opened(source, in_shape, rows)
-    net, measured = _imported(found, found.rows or PROBES[0], rows, channels_last)
-    if measured and not found.rows:  # what depends on sizes must not depend on the number of rows
-        other, _ = _imported(found, PROBES[1], rows, channels_last)
+    model = load_source(source, in_shape, rows)
+    net, uses_batch_size = _trace_graph(model, model.rows or TRACE_BATCH_SIZES[0], rows, channels_last)
+    if uses_batch_size and not model.rows:  # check that the result is independent of the batch size
+        other, _ = _trace_graph(model, TRACE_BATCH_SIZES[1], rows, channels_last)
         if other.net != net.net or not np.array_equal(other.params, net.params, equal_nan=True):
             raise InvalidValueError(
-                "from_onnx: the model computes with the number of rows; samples must not know of others."
+                "from_onnx: the model's output depends on the batch size; each sample must be computed independently."
             )
     return net
 
 
-def _imported(source: Source, count: int, rows: int | None, channels_last: bool) -> tuple[Imported, bool]:
-    """The network for `count` rows, and whether anything depended on how many there are."""
-    tensors = _inputs(source, count, rows, channels_last)
+def _trace_graph(source: Source, count: int, rows: int | None, channels_last: bool) -> tuple[Imported, bool]:
+    """Trace the graph at batch size `count`. Return the network and whether any node read the batch size."""
+    tensors = _create_inputs(source, count, rows, channels_last)
     shapes = [x.shape for x in tensors.values()]
     shape = shapes[0] if len(shapes) == 1 else (sum(map(math.prod, shapes)),)
     uses = Counter(name for node in source.graph.node for name in node.input)
     uses += Counter(output.name for output in source.graph.output)
-    reader = Reader(source.weights, uses, source.opset, Samples(WHOLE, shape), count)
+    reader = Reader(source.weights, uses, source.opset, Samples(DEFAULT_INPUT, shape), count)
     reader.values |= tensors
     reader.types |= {i.name: i.type for i in source.graph.input}
     if len(tensors) > 1:
@@ -92,91 +119,97 @@ def _imported(source: Source, count: int, rows: int | None, channels_last: bool)
     for proto in source.graph.node:
         op = Operator(proto, source.opset)
         try:
-            reader.read(op, _taker(op))
+            reader.read(op, _find_converter(op))
         except (ArithmeticError, LookupError, TypeError, ValueError) as e:  # a damaged model may cause any of these
-            raise op.refused(str(e) if isinstance(e, ValueError) else f"{type(e).__name__}: {e}") from e
-    return _built(reader, [_output(reader, o.name, rows) for o in source.graph.output]), reader.row_count_used
+            raise op.build_error(str(e) if isinstance(e, ValueError) else f"{type(e).__name__}: {e}") from e
+    return _assemble_network(
+        reader, [_resolve_output(reader, o.name, rows) for o in source.graph.output]
+    ), reader.row_count_used
 
 
-def _taker(op: Operator) -> Taker:
-    found = function_of(op.kind) if op.domain == DOMAIN else TAKERS.get(op.kind)
-    return found or _unknown
+def _find_converter(op: Operator) -> Converter:
+    converter = find_function_converter(op.kind) if op.domain == DOMAIN else CONVERTERS.get(op.kind)
+    return converter or _reject_operator
 
 
-def _unknown(r: Reader, op: Operator) -> None:
-    raise InvalidValueError(f"it has no counterpart here. Known: {', '.join(sorted(TAKERS))}")
+def _reject_operator(r: Reader, op: Operator) -> None:
+    raise InvalidValueError(f"the operator is not supported. Supported operators: {', '.join(sorted(CONVERTERS))}")
 
 
-def _inputs(source: Source, count: int, rows: int | None, channels_last: bool) -> dict[str, Tensor]:
-    """The model's inputs. One row alone is a sample that has an axis of length 1 for it."""
-    found = {}
+def _create_inputs(source: Source, count: int, rows: int | None, channels_last: bool) -> dict[str, Tensor]:
+    """Create a tensor for each graph input. A batch axis of size 1 is treated as an ordinary axis of length 1."""
+    tensors = {}
     for i, (name, shape) in enumerate(source.inputs.items()):
         axes: list[tuple[int, ...]] = [(axis,) for axis in range(1, len(shape) + 1)]
         if channels_last and len(shape) > 1:
             shape, axes = (*shape[1:], shape[0]), [axes[-1], *axes[:-1]]
         if rows is not None:
             axes.insert(rows, (0,) if count > 1 else ())
-        found[name] = Tensor(WHOLE if len(source.inputs) == 1 else f"part_{i}", shape, tuple(axes))
-    return found
+        tensors[name] = Tensor(DEFAULT_INPUT if len(source.inputs) == 1 else f"part_{i}", shape, tuple(axes))
+    return tensors
 
 
-def _output(reader: Reader, name: str, rows: int | None) -> Tensor:
-    """An output, of samples whose axes are its own but for that of the rows."""
+def _resolve_output(reader: Reader, name: str, rows: int | None) -> Tensor:
+    """Return a graph output, rearranged to batch-first with the other axes in ONNX order."""
     try:
         if name in reader.constants:
-            return _constant(reader, name, rows)
+            return _convert_constant_output(reader, name, rows)
         if name not in reader.values:
-            raise InvalidValueError("no node gives it")
+            raise InvalidValueError("no node produces this output")
         y = reader.values[name]
-        held = y.axes.index((0,)) if (0,) in y.axes else rows
-        return reader.tensors.axes_last(y, [i for i in range(len(y.axes)) if i != held], alone=True)
+        batch_axis = y.axes.index((0,)) if (0,) in y.axes else rows
+        return reader.tensors.move_axes_last(y, [i for i in range(len(y.axes)) if i != batch_axis], alone=True)
     except ValueError as e:
         raise InvalidValueError(f"from_onnx: the output {name!r} cannot be read: {str(e).rstrip('.')}.") from e
 
 
-def _constant(reader: Reader, name: str, rows: int | None) -> Tensor:
-    """An output that is the same for every sample."""
+def _convert_constant_output(reader: Reader, name: str, rows: int | None) -> Tensor:
+    """Convert a constant graph output to a tensor that is the same for every sample."""
     value, count = reader.constants[name], reader.tensors.rows
     if rows is not None and value.shape[rows : rows + 1] != (count,):
-        raise InvalidValueError("it does not depend on the input, and has no rows")
+        raise InvalidValueError("a constant output must have a batch axis")
     first = value if rows is None else value.take(0, axis=rows)
     if rows is not None and (value != np.expand_dims(first, rows)).any():
-        raise InvalidValueError("it is a constant that differs from row to row")
+        raise InvalidValueError("a constant output must be the same for every sample in the batch")
     axes = tuple((axis,) for axis in range(1, first.ndim + 1))
     return Tensor(*reader.net.parameter(first, name in reader.learned), axes)
 
 
-def _built(reader: Reader, ys: Sequence[Tensor]) -> Imported:
-    """The network of the nodes that ys depend on, each named after its layer."""
+def _assemble_network(reader: Reader, ys: Sequence[Tensor]) -> Imported:
+    """Assemble the final network from the nodes that the outputs `ys` depend on."""
     net, x = reader.net, reader.net.input
     needed = {y.name for y in ys}
     for node in reversed(net.nodes.values()):
         if node.name in needed:
             needed.update(node.inputs)
-    nodes = simplified([node for node in net.nodes.values() if node.name in needed], [y.name for y in ys], net.params)
-    whole: Layer
+    nodes = fuse_patterns(
+        [node for node in net.nodes.values() if node.name in needed], [y.name for y in ys], net.params
+    )
+    network: Layer
     before = [x.name, *(node.name for node in nodes)]
     layers = [n.layer for n, last in zip(nodes, before, strict=False) if n.layer and n.inputs == (last,)]
     if len(layers) == len(nodes) and len(ys) == 1 and not reader.inputs:
-        whole, names = Sequential(layers), _names(nodes, "{kind}_{place}")  # as Sequential has them
+        network, names = Sequential(layers), _name_nodes(nodes, "{kind}_{place}")  # Sequential's naming scheme
     else:
-        if not nodes:  # an input is given out; a Graph wants a node for that
+        if not nodes:  # the model returns its input, but a Graph needs at least one node
             nodes, ys = [Node("alone", ys[0].name)], [ys[0]._replace(name="alone"), *ys[1:]]
-        names = _names(nodes, "{kind}_{count}")
+        names = _name_nodes(nodes, "{kind}_{count}")
         first = reader.inputs[0].name if reader.inputs else x.name  # constants read any input
-        known = names | {x.name: first}
-        nodes = [replace(node, name=names[node.name], inputs=[known.get(i, i) for i in node.inputs]) for node in nodes]
-        whole = Graph(nodes, [known.get(y.name, y.name) for y in ys], reader.inputs)
-    layout = Layout(whole.specs(x.shape))
+        renamed = names | {x.name: first}
+        nodes = [
+            replace(node, name=names[node.name], inputs=[renamed.get(i, i) for i in node.inputs]) for node in nodes
+        ]
+        network = Graph(nodes, [renamed.get(y.name, y.name) for y in ys], reader.inputs)
+    layout = Layout(network.specs(x.shape))
     vec = np.empty(layout.size, np.float32)
-    found = {f"{name}/{key}": a for node, name in names.items() for key, a in net.params.get(node, {}).items()}
+    weights = {f"{name}/{key}": a for node, name in names.items() for key, a in net.params.get(node, {}).items()}
     for name, view in layout.views(vec).items():
-        view[...] = found[name]
-    return Imported(whole, x.shape, vec)
+        view[...] = weights[name]
+    return Imported(network, x.shape, vec)
 
 
-def _names(nodes: Sequence[Node], pattern: str) -> dict[str, str]:
-    """New names by the kind of a node, its place among all, or its count among those of its kind."""
+def _name_nodes(nodes: Sequence[Node], pattern: str) -> dict[str, str]:
+    """Name each node by `pattern`, using its kind, its position and its count among nodes of that kind."""
     names, count = {}, Counter[str]()
     for place, node in enumerate(nodes):
         kind = node.merge if node.layer is None else kind_of(type(node.layer))

@@ -1,4 +1,4 @@
-"""A graph of ONNX that is being read: its constants and tensors by name, and what operators ask of them."""
+"""The state of an ONNX import: constants, traced tensors and their types."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input
-from sparkdl.nn.onnx.common import DOMAIN, decimal, library
-from sparkdl.nn.onnx.fold import FOLDED, Folder
+from sparkdl.nn.onnx.common import DOMAIN, import_onnx, shorten_float32
+from sparkdl.nn.onnx.fold import FOLDABLE_OPS, ConstantFolder
 from sparkdl.nn.onnx.network import Network, Samples
 from sparkdl.nn.onnx.operator import Operator
-from sparkdl.nn.onnx.source import LARGEST
+from sparkdl.nn.onnx.source import MAX_SAMPLE_ELEMENTS
 from sparkdl.nn.onnx.tensors import Tensor, Tensors
 
-__all__ = ["Operand", "Padded", "Reader", "Taker"]
+__all__ = ["Converter", "Operand", "Padded", "Reader"]
 
-BOOL = 9  # a type of ONNX
-SMALL = 1024  # entries up to which constants are shown to ONNX's inference: all that are sizes, axes or limits
+BOOL = 9  # ONNX element type
+MAX_INFERENCE_CONSTANT = 1024  # shape inference sees constants up to this size, which covers shapes, axes and bounds
 
 
 Operand = Tensor | Array
 
 
 class Padded(NamedTuple):
-    """A tensor that has been padded, in a way that a convolution may do itself; sides by axis of its samples."""
+    """A Pad node that a following convolution can absorb. `sides` maps each axis to (before, after)."""
 
     of: Tensor
     sides: dict[int, tuple[int, int]]
@@ -37,125 +37,125 @@ class Padded(NamedTuple):
 
 
 class Reader:
-    """Tensors, constants and types so far, over the input x with so many rows; its methods add to them."""
+    """Tracks the tensors, constants and types of an ONNX graph while its nodes are converted in order."""
 
     def __init__(
         self, weights: Mapping[str, Array], uses: Mapping[str, int], opset: int, x: Samples, rows: int
     ) -> None:
         self.constants, self.uses = dict(weights), uses
-        # Single numbers are no weights, nor are masks.
+        # Scalars and masks are not trainable.
         self.learned = {n for n, a in weights.items() if a.dtype.kind == "f" and a.size > 1 and np.isfinite(a).all()}
         self.net = Network(x)
-        self.tensors, self.folder = Tensors(self.net, rows), Folder(opset)
+        self.tensors, self.folder = Tensors(self.net, rows), ConstantFolder(opset)
         self.values: dict[str, Tensor] = {}
-        self.types: dict[str, Any] = {}  # of what is computed from the model's input
-        self.inputs: list[Input] = []  # the parts of the model's input, where it has several
+        self.types: dict[str, Any] = {}  # ONNX types of the non-constant tensors
+        self.inputs: list[Input] = []  # empty unless the model has several inputs
         self.paddings: dict[str, Padded] = {}
-        self.before_rounding: dict[str, str] = {}  # nodes that round to whole numbers, and what they read
-        self.row_count_used = False  # whether the number of rows has been asked for
-        self._held: Counter[str] = Counter()  # nodes by how many tensors show them
+        self.before_rounding: dict[str, str] = {}  # output of an integer Cast -> its input
+        self.row_count_used = False  # whether a node has read the batch size
+        self._view_counts: Counter[str] = Counter()  # number of ONNX tensors that are views of each node
 
-    def read(self, op: Operator, taker: Taker) -> None:
-        """Make the operator's outputs known. Raises ValueError where there is no counterpart."""
+    def read(self, op: Operator, converter: Converter) -> None:
+        """Fold or convert one node and record its outputs. Raise ValueError if it is unsupported."""
         missing = [name for name in op.inputs if name and name not in self.constants and name not in self.values]
         if missing:
             raise InvalidValueError(
-                f"no node before it gives {missing[0]!r}: nodes form a cycle, or stand out of order"
+                f"no earlier node produces the input {missing[0]!r}; the graph must be acyclic and sorted"
             )
-        found = self._inferred(op)
-        shapes = {name: _shape(found.get(name)) for name in op.outputs if name}
-        if op.domain != DOMAIN and op.kind in FOLDED and not any(name in self.values for name in op.inputs):
+        output_types = self._infer_types(op)
+        shapes = {name: _get_static_shape(output_types.get(name)) for name in op.outputs if name}
+        if op.domain != DOMAIN and op.kind in FOLDABLE_OPS and not any(name in self.values for name in op.inputs):
             self.constants |= self.folder.outputs(op, self.constants, shapes)
             if any(name in self.learned for name in op.inputs):
                 self.learned |= {name for name in op.outputs if self.constants[name].dtype.kind == "f"}
             return
-        self.types |= found
+        self.types |= output_types
         for shape in shapes.values():
             self._check_size(shape)
-        taker(self, op)
-        if rest := op.unread():
-            raise InvalidValueError(f"its {rest} is not known here")
+        converter(self, op)
+        if rest := op.describe_unread():
+            raise InvalidValueError(f"{rest} is not supported")
         for i, name in enumerate(op.outputs):
             sizes = self.tensors.sizes(self.values[name]) if name in self.values else None
             if sizes and shapes[name] not in (None, sizes):
-                raise InvalidValueError(f"its output would be {sizes} here, and is {shapes[name]} in ONNX")
+                raise InvalidValueError(f"the converted output has shape {sizes}, but ONNX infers {shapes[name]}")
             self._check_size(sizes)
             if name and self.uses.get(name) and name not in self.values and name not in self.constants:
-                raise InvalidValueError(f"its output {i} is used, which has no counterpart here")
+                raise InvalidValueError(f"the graph uses this node's output {i}, which is not supported")
 
     def value(self, op: Operator, i: int = 0) -> Tensor:
-        """The i-th input, which must be computed from the model's input."""
+        """Return the node's input i, which must depend on the model's input."""
         op.seen.add(i)
         name = op.inputs[i] if op.has(i) else ""
         if name not in self.values:
             what = f"is a constant {self.constants[name].shape}" if name in self.constants else "is missing"
-            raise InvalidValueError(f"its input {i} {what}; it must be computed from the model's input")
+            raise InvalidValueError(f"input {i} {what}; it must be computed from the model's input")
         return self.values[name]
 
     def constant(self, op: Operator, i: int) -> Array:
-        """The i-th input, which must be a constant."""
+        """Return the node's input i, which must be a constant."""
         op.seen.add(i)
         name = op.inputs[i] if op.has(i) else ""
         if name not in self.constants:
             what = "is computed from the model's input" if name else "is missing"
-            raise InvalidValueError(f"its input {i} {what}; it must be a constant")
+            raise InvalidValueError(f"input {i} {what}; it must be a constant")
         return self.constants[name]
 
     def operand(self, op: Operator, i: int) -> Operand:
-        """The i-th input, computed or constant."""
+        """Return the node's input i, as a traced tensor or a constant array."""
         return self.value(op, i) if self.is_computed(op, i) else self.constant(op, i)
 
-    def setting(self, op: Operator, name: str) -> Any:
-        """What early versions have as an attribute, and later ones as a constant input; None if it is absent."""
+    def get_setting(self, op: Operator, name: str) -> Any:
+        """Return an option that is an attribute in early opsets and a constant input in later ones, or None."""
         if name in op.places:
             i = op.places[name]
             op.seen.add(i)
             return self.constant(op, i) if op.has(i) else None
-        return op.option(name)
+        return op.get_attribute(name)
 
     def integers(self, op: Operator, name: str) -> list[int] | None:
-        """A setting of integers."""
-        value = self.setting(op, name)
+        """Return an attribute or constant input as a list of integers, or None if it is absent."""
+        value = self.get_setting(op, name)
         return None if value is None else [int(n) for n in np.ravel(value)]
 
     def number(self, op: Operator, name: str, default: float) -> float:
-        """A setting of one number."""
-        value = self.setting(op, name)
-        return default if value is None else decimal(np.ravel(value)[0])
+        """Return an attribute or constant input as a float, or `default` if it is absent."""
+        value = self.get_setting(op, name)
+        return default if value is None else shorten_float32(np.ravel(value)[0])
 
     def is_computed(self, op: Operator, i: int) -> bool:
-        """Whether the i-th input depends on the model's input."""
+        """Return whether the node's input i depends on the model's input."""
         return op.has(i) and op.inputs[i] in self.values
 
     def is_used(self, op: Operator, i: int) -> bool:
-        """Whether anybody reads the i-th output."""
+        """Return whether the node's output i is consumed by another node or is a graph output."""
         return i < len(op.outputs) and self.uses.get(op.outputs[i], 0) > 0
 
-    def put(self, op: Operator, value: Tensor, output: int = 0) -> None:
-        """Make it the operator's output."""
+    def set_output(self, op: Operator, value: Tensor, output: int = 0) -> None:
+        """Record a tensor as an output of the node."""
         self.values[op.outputs[output]] = value
-        self._held[value.name] += 1
+        self._view_counts[value.name] += 1
 
-    def is_alone(self, op: Operator, i: int) -> bool:
-        """Whether nothing but this operator reads the node that its i-th input comes from."""
-        return self._held[self.value(op, i).name] == 1 and self.uses[op.inputs[i]] == 1
+    def is_sole_consumer(self, op: Operator, i: int) -> bool:
+        """Return whether this node is the only consumer of its input i."""
+        return self._view_counts[self.value(op, i).name] == 1 and self.uses[op.inputs[i]] == 1
 
     def is_integer(self, op: Operator, i: int = 0) -> bool:
-        """Whether the i-th input is of whole numbers."""
-        onnx = library()
+        """Return whether the node's input i has an integer or boolean type."""
+        onnx = import_onnx()
         dtype = onnx.helper.tensor_dtype_to_np_dtype(self.types[op.inputs[i]].tensor_type.elem_type)
         return dtype.kind in "iub" or dtype.name.startswith(("int", "uint"))
 
     def _check_size(self, sizes: Shape | None) -> None:
         each = math.prod(sizes or ()) // self.tensors.rows
-        if each > LARGEST:
-            raise InvalidValueError(f"its output has {each} entries a sample; at most {LARGEST} are read")
+        if each > MAX_SAMPLE_ELEMENTS:
+            raise InvalidValueError(f"the output has {each} elements per sample; the limit is {MAX_SAMPLE_ELEMENTS}")
 
-    def _inferred(self, op: Operator) -> dict[str, Any]:
-        """The types of the outputs, as ONNX infers them. Raises ValueError where the inputs do not go together."""
+    def _infer_types(self, op: Operator) -> dict[str, Any]:
+        """Run ONNX type and shape inference on a node. Raise ValueError if the node is invalid."""
         if op.schema is None:
             return dict.fromkeys(op.outputs, self.types[op.inputs[0]])
-        onnx, types, data = library(), dict[str, Any](), dict[str, Any]()
+        onnx, types, data = import_onnx(), dict[str, Any](), dict[str, Any]()
         for name in filter(None, op.inputs):
             if name in self.values:
                 elem = self.types[name].tensor_type.elem_type
@@ -164,33 +164,33 @@ class Reader:
             array = self.constants[name]
             elem = onnx.helper.np_dtype_to_tensor_dtype(array.dtype)
             types[name] = onnx.helper.make_tensor_type_proto(elem, array.shape)
-            if array.size <= SMALL:
+            if array.size <= MAX_INFERENCE_CONSTANT:
                 data[name] = onnx.numpy_helper.from_array(array, name)
         try:
-            found: dict[str, Any] = onnx.shape_inference.infer_node_outputs(op.schema, op.proto, types, data)
-        except KeyError:  # before onnx 1.17, where an input in the middle is left out
-            found = {}
-        except Exception as e:  # of several classes, most of them private
-            shapes = ", ".join(str(_shape(t)) for t in types.values())
-            raise InvalidValueError(f"its inputs {shapes} or attributes break the operator's rules ({e})") from e
+            output_types: dict[str, Any] = onnx.shape_inference.infer_node_outputs(op.schema, op.proto, types, data)
+        except KeyError:  # raised by onnx < 1.17 if an optional input in the middle is omitted
+            output_types = {}
+        except Exception as e:  # onnx raises several private exception types
+            shapes = ", ".join(str(_get_static_shape(t)) for t in types.values())
+            raise InvalidValueError(f"the input shapes {shapes} or attributes are invalid ({e})") from e
         outputs = {name: i for i, name in enumerate(op.outputs) if name}
-        return {name: found.get(name) or _declared(op, i, types) for name, i in outputs.items()}
+        return {name: output_types.get(name) or _guess_type(op, i, types) for name, i in outputs.items()}
 
 
-Taker = Callable[[Reader, Operator], None]
+Converter = Callable[[Reader, Operator], None]
 
 
-def _declared(op: Operator, output: int, types: Mapping[str, Any]) -> Any:
-    """The type of an output that cannot be inferred: truth, or that of the first input; of no known shape."""
-    make = library().helper.make_tensor_type_proto
+def _guess_type(op: Operator, output: int, types: Mapping[str, Any]) -> Any:
+    """Return a shapeless fallback type for an output: bool if the schema says so, else the first input's type."""
+    make = import_onnx().helper.make_tensor_type_proto
     if op.schema.outputs[min(output, len(op.schema.outputs) - 1)].types == {"tensor(bool)"}:
         return make(BOOL, None)
     return make(next(iter(types.values())).tensor_type.elem_type, None) if types else None
 
 
-def _shape(found: Any) -> Shape | None:
-    """The shape of a tensor's type, None if it is not fully known."""
-    if found is None or not found.tensor_type.HasField("shape"):
+def _get_static_shape(onnx_type: Any) -> Shape | None:
+    """Return the shape in an ONNX type, or None if any dimension is unknown."""
+    if onnx_type is None or not onnx_type.tensor_type.HasField("shape"):
         return None
-    dims: Sequence[Any] = found.tensor_type.shape.dim
+    dims: Sequence[Any] = onnx_type.tensor_type.shape.dim
     return tuple(d.dim_value for d in dims) if all(d.HasField("dim_value") for d in dims) else None

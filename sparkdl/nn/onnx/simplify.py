@@ -1,4 +1,4 @@
-"""Several nodes of an imported network that one layer here does at once, as PyTorch writes them out."""
+"""Fuse node patterns from PyTorch's exporter, such as an expanded GELU, into single layers."""
 
 from __future__ import annotations
 
@@ -15,82 +15,87 @@ from sparkdl.nn.layers.elementwise import Affine, Elementwise
 from sparkdl.nn.layers.recurrent import GRU, LSTM, SimpleRNN
 from sparkdl.nn.layers.shape import Flatten, Slice
 
-__all__ = ["simplified"]
+__all__ = ["fuse_patterns"]
 
 Weights = dict[str, Array]
 
 
 class _Nodes:
-    """The nodes so far, their parameters, and how many read each."""
+    """The graph being fused: nodes by name, their parameters and their consumer counts."""
 
     def __init__(self, nodes: Sequence[Node], outputs: Collection[str], params: dict[str, Weights]) -> None:
         self.params = params
-        self.known = {node.name: node for node in nodes}
-        self.readers = Counter(name for node in nodes for name in node.inputs) + Counter(outputs)
+        self.by_name = {node.name: node for node in nodes}
+        self.consumers = Counter(name for node in nodes for name in node.inputs) + Counter(outputs)
 
-    def before(self, node: Node | None, kind: type[Layer] | tuple[type[Layer], ...]) -> Node | None:
-        """The node of this kind that the only input of `node` comes from, if nobody else reads it."""
-        found = self.known.get(node.inputs[0]) if node and len(node.inputs) == 1 else None
-        return found if found and isinstance(found.layer, kind) and self.readers[found.name] == 1 else None
+    def find_producer(self, node: Node | None, kind: type[Layer] | tuple[type[Layer], ...]) -> Node | None:
+        """Return the producer of `node`'s only input, if it has the layer type `kind` and no other consumer."""
+        producer = self.by_name.get(node.inputs[0]) if node and len(node.inputs) == 1 else None
+        return (
+            producer if producer and isinstance(producer.layer, kind) and self.consumers[producer.name] == 1 else None
+        )
 
 
-def simplified(nodes: Sequence[Node], outputs: Collection[str], params: dict[str, Weights]) -> list[Node]:
-    """The nodes, fewer where a layer does what several do; the last of these names it. Moves parameters along."""
-    found = _Nodes(nodes, outputs, params)
+def fuse_patterns(nodes: Sequence[Node], outputs: Collection[str], params: dict[str, Weights]) -> list[Node]:
+    """Return the nodes with known patterns fused, and update `params` in place.
+
+    A fused layer takes the name of the last node in its pattern.
+    """
+    graph = _Nodes(nodes, outputs, params)
     for node in nodes:
-        _last_step(found, node)
-        _silu(found, node)
-        _gelu(found, node)
-    return list(found.known.values())
+        _fuse_last_step(graph, node)
+        _fuse_silu(graph, node)
+        _fuse_gelu(graph, node)
+    return list(graph.by_name.values())
 
 
-def _last_step(found: _Nodes, flat: Node) -> None:
-    """All steps of a recurrent layer, of which only the last is taken: `y[:, -1]`."""
-    cut = found.before(flat, Slice) if isinstance(flat.layer, Flatten) else None
-    whole = found.before(cut, (GRU, LSTM, SimpleRNN))
-    if cut is None or whole is None:
+def _fuse_last_step(graph: _Nodes, flat: Node) -> None:
+    """Fuse a recurrent layer followed by `y[:, -1]` into one with `return_sequences=False`."""
+    cut = graph.find_producer(flat, Slice) if isinstance(flat.layer, Flatten) else None
+    recurrent = graph.find_producer(cut, (GRU, LSTM, SimpleRNN))
+    if cut is None or recurrent is None:
         return
-    layer, part = whole.layer, cut.layer
+    layer, part = recurrent.layer, cut.layer
     assert isinstance(layer, GRU | LSTM | SimpleRNN)
     assert isinstance(part, Slice)
     if not layer.bidirectional and part.axis == 0 and part.start and part.stop is None:
-        _replaced(found, flat, whole, replace(layer, return_sequences=False), [cut, whole])
+        _replace_pattern(graph, flat, recurrent, replace(layer, return_sequences=False), [cut, recurrent])
 
 
-def _silu(found: _Nodes, product: Node) -> None:
-    """x sigmoid(x)."""
+def _fuse_silu(graph: _Nodes, product: Node) -> None:
+    """Fuse x sigmoid(x) into SiLU."""
     if product.merge != "multiply" or len(product.inputs) != 2:
         return
     for x, gate in (product.inputs, product.inputs[::-1]):
-        node = found.known.get(gate)
-        if node and isinstance(node.layer, Sigmoid) and node.inputs == (x,) and found.readers[gate] == 1:
-            _replaced(found, product, node, SiLU(), [node])
+        node = graph.by_name.get(gate)
+        if node and isinstance(node.layer, Sigmoid) and node.inputs == (x,) and graph.consumers[gate] == 1:
+            _replace_pattern(graph, product, node, SiLU(), [node])
             return
 
 
-def _gelu(found: _Nodes, half: Node) -> None:
-    """x (1 + erf(x / sqrt(2))) / 2."""
-    product = found.known.get(half.inputs[0])
+def _fuse_gelu(graph: _Nodes, half: Node) -> None:
+    """Fuse x (1 + erf(x / sqrt(2))) / 2 into GELU."""
+    product = graph.by_name.get(half.inputs[0])
     if half.layer != Affine(0.5) or product is None or product.merge != "multiply" or len(product.inputs) != 2:
         return
     for x, gate in (product.inputs, product.inputs[::-1]):
-        shifted = found.known.get(gate)
-        error = found.before(shifted, Elementwise)
-        scaled = found.before(error, Affine)
-        if not shifted or not error or not scaled or scaled.inputs != (x,):
+        shifted = graph.by_name.get(gate)
+        erf = graph.find_producer(shifted, Elementwise)
+        scaled = graph.find_producer(erf, Affine)
+        if not shifted or not erf or not scaled or scaled.inputs != (x,):
             continue
         assert isinstance(scaled.layer, Affine)
-        usual = shifted.layer == Affine(1.0, 1.0) and error.layer == Elementwise("erf") and scaled.layer.shift == 0
-        if usual and math.isclose(scaled.layer.scale, math.sqrt(0.5), rel_tol=1e-6):
-            _replaced(found, half, scaled, GELU(), [product, shifted, error, scaled])
+        matches = shifted.layer == Affine(1.0, 1.0) and erf.layer == Elementwise("erf") and scaled.layer.shift == 0
+        if matches and math.isclose(scaled.layer.scale, math.sqrt(0.5), rel_tol=1e-6):
+            _replace_pattern(graph, half, scaled, GELU(), [product, shifted, erf, scaled])
             return
 
 
-def _replaced(found: _Nodes, last: Node, first: Node, layer: Layer, gone: Sequence[Node]) -> None:
-    """Let `layer` stand for `last` and all that is gone, and read what `first` read."""
-    if any(found.readers[node.name] != 1 for node in gone):
+def _replace_pattern(graph: _Nodes, last: Node, first: Node, layer: Layer, removed: Sequence[Node]) -> None:
+    """Replace the nodes from `first` to `last` by `layer`, unless an intermediate result has other consumers."""
+    if any(graph.consumers[node.name] != 1 for node in removed):
         return
-    found.known[last.name] = Node(last.name, first.inputs, layer)
-    found.params[last.name] = found.params.get(first.name, {})
-    for node in gone:
-        del found.known[node.name]
+    graph.by_name[last.name] = Node(last.name, first.inputs, layer)
+    graph.params[last.name] = graph.params.get(first.name, {})
+    for node in removed:
+        del graph.by_name[node.name]

@@ -1,4 +1,4 @@
-"""An ONNX file as it is found: its nodes, its weights, and the sizes of its inputs. Whatever is damaged is refused."""
+"""Load and validate an ONNX model's graph, weights and input shapes."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from typing import Any, NamedTuple
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.onnx.common import library
+from sparkdl.nn.onnx.common import import_onnx
 from sparkdl.nn.onnx.operator import STANDARD
 
-__all__ = ["LARGEST", "Source", "opened"]
+__all__ = ["MAX_SAMPLE_ELEMENTS", "Source", "load_source"]
 
-NODES = 20_000  # that a model may have: the largest known have a fifth of it
-LARGEST = 1 << 28  # entries of a sample, anywhere in the net: 1 GiB in float32
+MAX_NODES = 20_000  # about five times the size of large real models
+MAX_SAMPLE_ELEMENTS = 1 << 28  # elements per sample in any tensor: 1 GiB in float32
 
 
 class Source(NamedTuple):
-    """A model, its weights, the sizes of a sample of each input, and how many rows it is for: 0 for any number."""
+    """A loaded ONNX graph with its weights, per-sample input shapes and batch size (`rows`, 0 if dynamic)."""
 
     graph: Any
     opset: int
@@ -27,53 +27,56 @@ class Source(NamedTuple):
     rows: int
 
 
-def opened(source: Any, in_shape: Shape | None, rows: int | None) -> Source:
-    """The model in a file, in bytes, or at hand. Raises ValueError where it is none, or not a whole one."""
+def load_source(source: Any, in_shape: Shape | None, rows: int | None) -> Source:
+    """Load a model from a path, bytes or a ModelProto. Raise ValueError if it is corrupt or too large."""
     model = _load(source)
-    if len(model.graph.node) > NODES:
-        raise InvalidValueError(f"from_onnx: the model has {len(model.graph.node)} nodes; at most {NODES} are read.")
+    if len(model.graph.node) > MAX_NODES:
+        raise InvalidValueError(f"from_onnx: the model has {len(model.graph.node)} nodes; the limit is {MAX_NODES}.")
     opset = next((v.version for v in model.opset_import if v.domain in STANDARD), 1)
-    if not 0 < opset <= (newest := library().defs.onnx_opset_version()):
+    if not 0 < opset <= (newest := import_onnx().defs.onnx_opset_version()):
         raise InvalidValueError(
-            f"from_onnx: the model is of version {opset}; the package onnx here knows {newest}. Update it?"
+            f"from_onnx: the model uses opset {opset}; the installed onnx supports 1 to {newest}. Upgrade onnx."
         )
-    weights = {tensor.name: _weight(tensor) for tensor in model.graph.initializer}
+    weights = {tensor.name: _read_weight(tensor) for tensor in model.graph.initializer}
     inputs = [i for i in model.graph.input if i.name not in weights]
     names = ", ".join(str(i.name) for i in inputs)
     if not inputs:
         raise InvalidValueError("from_onnx: the model has no input.")
     if in_shape is not None and len(inputs) > 1:
-        raise InvalidValueError(f"from_onnx: in_shape is for models with one input; this one has {names}.")
+        raise InvalidValueError(f"from_onnx: in_shape requires a model with one input; this one has {names}.")
     dims = {i.name: [d.dim_value for d in i.type.tensor_type.shape.dim] for i in inputs}
-    counts = [0 if in_shape is not None and not sizes else _taken(name, sizes, rows) for name, sizes in dims.items()]
+    counts = [
+        0 if in_shape is not None and not sizes else _pop_batch_size(name, sizes, rows) for name, sizes in dims.items()
+    ]
     shapes = {name: tuple(in_shape or sizes) for name, sizes in dims.items()}
     for name, shape in shapes.items():
         if not all(n > 0 for n in shape):
-            raise InvalidValueError(f"from_onnx: {name} leaves sizes open (0 in {list(shape)}). Give in_shape.")
-        if math.prod(shape) > LARGEST:
+            raise InvalidValueError(f"from_onnx: input {name} has dynamic sizes (0 in {list(shape)}). Pass in_shape.")
+        if math.prod(shape) > MAX_SAMPLE_ELEMENTS:
             raise InvalidValueError(
-                f"from_onnx: {name} has {math.prod(shape)} entries a sample; at most {LARGEST} are read."
+                f"from_onnx: input {name} has {math.prod(shape)} elements per sample; "
+                f"the limit is {MAX_SAMPLE_ELEMENTS}."
             )
     if len(set(counts) - {0}) > 1:
         raise InvalidValueError(
-            f"from_onnx: the inputs {names} are for different numbers of rows: {sorted(set(counts))}."
+            f"from_onnx: the inputs {names} must have the same batch size; got {sorted(set(counts))}."
         )
     return Source(model.graph, opset, weights, shapes, max(counts))
 
 
-def _taken(name: str, sizes: list[int], rows: int | None) -> int:
-    """The number of rows, which is taken out of the sizes, in place."""
+def _pop_batch_size(name: str, sizes: list[int], rows: int | None) -> int:
+    """Remove the batch axis from `sizes` in place and return its length."""
     if rows is None:
         return 1
     if not 0 <= rows < len(sizes):
         raise InvalidValueError(
-            f"from_onnx: {name} {tuple(sizes)} has no axis {rows} of rows. If it is a sample: rows=None."
+            f"from_onnx: input {name} {tuple(sizes)} has no batch axis {rows}. For unbatched input, pass rows=None."
         )
     return sizes.pop(rows)
 
 
 def _load(source: Any) -> Any:
-    onnx = library()
+    onnx = import_onnx()
     if not isinstance(source, bytes | str | os.PathLike):
         return source
     name = f"{len(source)} bytes" if isinstance(source, bytes) else str(source)
@@ -82,15 +85,15 @@ def _load(source: Any) -> Any:
     except OSError:
         raise
     except Exception as e:  # protobuf's errors have no public class
-        raise InvalidValueError(f"from_onnx: {name}: this is no ONNX model, or not a whole one ({e}).") from e
+        raise InvalidValueError(f"from_onnx: {name}: not a valid ONNX model ({e}).") from e
     if not model.graph.output:
-        raise InvalidValueError(f"from_onnx: {name}: this is no ONNX model, or not a whole one: it has no output.")
+        raise InvalidValueError(f"from_onnx: {name}: not a valid ONNX model: it has no output.")
     return model
 
 
-def _weight(tensor: Any) -> Array:
+def _read_weight(tensor: Any) -> Array:
     try:
-        array: Array = library().numpy_helper.to_array(tensor)
-    except Exception as e:  # of many classes, as the fault may be
+        array: Array = import_onnx().numpy_helper.to_array(tensor)
+    except Exception as e:  # the exception type depends on the kind of corruption
         raise InvalidValueError(f"from_onnx: the weight {tensor.name!r} {tuple(tensor.dims)} is damaged ({e}).") from e
     return array

@@ -1,15 +1,15 @@
-"""From a model to ONNX: containers are walked, every layer is written by an emitter of its own."""
+"""Export a network to ONNX by walking its containers and calling an emitter for each layer."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from sparkdl._typing import Array
 from sparkdl.inputs import Inputs
 from sparkdl.nn.containers.checkpointed import Checkpointed
-from sparkdl.nn.containers.graph import WHOLE, Graph, Merge
+from sparkdl.nn.containers.graph import DEFAULT_INPUT, Graph, Merge
 from sparkdl.nn.containers.sequential import Concat, Residual, Sequential
 from sparkdl.nn.layer import Layer, Params, kind_of
 from sparkdl.nn.layers.dropout import Dropout
@@ -17,123 +17,140 @@ from sparkdl.nn.layers.transformer import STAGES, TransformerBlock
 from sparkdl.nn.model import Model
 from sparkdl.nn.onnx.common import Value
 from sparkdl.nn.onnx.emit import EMITTERS
-from sparkdl.nn.onnx.emit_formulas import FORMULA_EMITTERS
-from sparkdl.nn.onnx.emit_sequence import SEQUENCE_EMITTERS
-from sparkdl.nn.onnx.emit_table import TABLE_EMITTERS, table_input
-from sparkdl.nn.onnx.writer import Writer, refused
+from sparkdl.nn.onnx.emit_math import FORMULA_EMITTERS
+from sparkdl.nn.onnx.emit_sequence import MASKING_UNSUPPORTED, SEQUENCE_EMITTERS
+from sparkdl.nn.onnx.emit_tabular import TABLE_EMITTERS, emit_tabular_input
+from sparkdl.nn.onnx.writer import Writer, build_export_error
 
-__all__ = ["to_onnx", "written"]
+if TYPE_CHECKING:
+    from onnx import ModelProto
+
+__all__ = ["emit_network", "to_onnx"]
 
 Walker = Callable[[Writer, Any, Params, Value, str], Value]
-BOOL = 9  # a type of ONNX
+BOOL = 9  # ONNX element type
 MERGES = {"add": "Add", "subtract": "Sub", "multiply": "Mul", "divide": "Div"}
 
 
-def to_onnx(model: Model, params: Array) -> Any:
-    """The model as an onnx.ModelProto of float32, for opset 21: input (N, *in_shape), output z (N, *out_shape).
+def to_onnx(model: Model, params: Array) -> ModelProto:
+    """Export a network in evaluation mode to a float32 ONNX model with opset 21.
 
-    It says what `Model.outputs` computes, so z are logits where the loss takes them; dropout is left out. Images stay
-    channels last outside; inside, a Transpose stands only where an operator calls for another order. For attention,
-    SiLU and log-sigmoid, which have no operators in this opset, the model brings functions along. Samples made of named
-    parts (`Inputs`) are an input each, (N, *shape), indices as int64. A file is made by `onnx.save(to_onnx(model,
-    params), path)`.
+    The graph maps (N, *in_shape) to the raw outputs (N, *out_shape), such as logits. Images stay channels-last. Each
+    named input becomes a graph input, with int64 for indices. Attention, SiLU and log-sigmoid are embedded as local
+    functions. To include preprocessing and probabilities, use `TrainedModel.save_onnx`.
 
-    Raises ValueError where ONNX has no words for a layer: masked steps, locally connected layers, layers of one's own.
-    Raises ImportError where the extra `onnx` is missing.
+    Args:
+        model: The network with its input shape.
+        params: Flat parameter vector.
+
+    Returns:
+        A ModelProto, which `onnx.save` can write to a file.
+
+    Raises:
+        ValueError: If a layer cannot be exported, such as a masked, locally connected or custom layer.
+        ImportError: If the `onnx` extra is not installed.
+
+    Example:
+        >>> import numpy as np
+        >>> from sparkdl import nn
+        >>> from sparkdl.nn.onnx import from_onnx
+        >>> model = nn.Model(nn.Dense(2), nn.MSE(), (3,))
+        >>> from_onnx(to_onnx(model, np.zeros(8, np.float32))).in_shape
+        (3,)
     """
-    writer = Writer()
-    if isinstance(model.in_shape, Inputs):
-        return writer.model(written(writer, model, params, table_input(writer, model.in_shape)))
-    return writer.model(written(writer, model, params, writer.input("input", model.in_shape)))
+    writer, shape = Writer(), model.in_shape
+    x = emit_tabular_input(writer, shape) if isinstance(shape, Inputs) else writer.input("input", shape)
+    proto: ModelProto = writer.model(emit_network(writer, model, params, x))
+    return proto
 
 
-def written(writer: Writer, model: Model, params: Array, x: Value) -> Value:
-    """The outputs z of the model for its samples x. Adds to the writer."""
+def emit_network(writer: Writer, model: Model, params: Array, x: Value) -> Value:
+    """Emit the whole network for the input x and return its output."""
     writer.whole = x.name if writer.parts else ""
-    return _write(writer, model.net, model.layout.tree(params), x, "")
+    return _emit_layer(writer, model.net, model.layout.tree(params), x, "")
 
 
-def _write(w: Writer, layer: Layer, p: Params, x: Value, path: str) -> Value:
-    """layer(x). Adds to the writer."""
+def _emit_layer(w: Writer, layer: Layer, p: Params, x: Value, path: str) -> Value:
+    """Emit one layer or container and return its output."""
     walker = WALKERS.get(type(layer))
     if walker is None:
-        raise refused(
-            layer, f"ONNX has no operator for it. Known: {', '.join(sorted(cls.__name__ for cls in WALKERS))}."
+        raise build_export_error(
+            layer, f"this layer type is not supported. Supported: {', '.join(sorted(cls.__name__ for cls in WALKERS))}."
         )
     y: Value = walker(w, layer, p, x, path or kind_of(type(layer)))
     return y
 
 
-def _sequential(w: Writer, layer: Sequential, p: Params, x: Value, path: str) -> Value:
+def _emit_sequential(w: Writer, layer: Sequential, p: Params, x: Value, path: str) -> Value:
     for name, inner, _ in layer.children(x.shape):
-        x = _write(w, inner, p.get(name, {}), x, f"{path}/{name}")
+        x = _emit_layer(w, inner, p.get(name, {}), x, f"{path}/{name}")
     return x
 
 
-def _residual(w: Writer, layer: Residual, p: Params, x: Value, path: str) -> Value:
-    ys = [_write(w, inner, p.get(name, {}), x, f"{path}/{name}") for name, inner, _ in layer.children(x.shape)]
-    return w.combined("Add", ys if layer.shortcut is not None else [*ys, x])
+def _emit_residual(w: Writer, layer: Residual, p: Params, x: Value, path: str) -> Value:
+    ys = [_emit_layer(w, inner, p.get(name, {}), x, f"{path}/{name}") for name, inner, _ in layer.children(x.shape)]
+    return w.combine("Add", ys if layer.shortcut is not None else [*ys, x])
 
 
-def _concat(w: Writer, layer: Concat, p: Params, x: Value, path: str) -> Value:
-    ys = [_write(w, inner, p.get(name, {}), x, f"{path}/{name}") for name, inner, _ in layer.children(x.shape)]
-    return ys[0] if len(ys) == 1 else w.joined(ys)
+def _emit_concat(w: Writer, layer: Concat, p: Params, x: Value, path: str) -> Value:
+    ys = [_emit_layer(w, inner, p.get(name, {}), x, f"{path}/{name}") for name, inner, _ in layer.children(x.shape)]
+    return ys[0] if len(ys) == 1 else w.concatenate(ys)
 
 
-def _checkpointed(w: Writer, layer: Checkpointed, p: Params, x: Value, path: str) -> Value:
-    return _write(w, layer.block, p.get("block", {}), x, f"{path}/block")
+def _emit_checkpointed(w: Writer, layer: Checkpointed, p: Params, x: Value, path: str) -> Value:
+    return _emit_layer(w, layer.block, p.get("block", {}), x, f"{path}/block")
 
 
-def _graph(w: Writer, layer: Graph, p: Params, x: Value, path: str) -> Value:
+def _emit_graph(w: Writer, layer: Graph, p: Params, x: Value, path: str) -> Value:
     layers = {node.name: node.layer for node in layer.nodes}
-    values = {WHOLE: x}
+    values = {DEFAULT_INPUT: x}
     if layer.inputs:
-        x, widths = w.plain(x), [math.prod(i.shape) for i in layer.inputs]
-        kinds = [((width,), (0, 1)) for width in widths]
-        parts = w.outputs("Split", [x.name, w.integers(*widths)], kinds, axis=1) if len(kinds) > 1 else [x]
-        values = {i.name: w.reshaped(part, i.shape) for i, part in zip(layer.inputs, parts, strict=True)}
+        x, widths = w.restore_order(x), [math.prod(i.shape) for i in layer.inputs]
+        layouts = [((width,), (0, 1)) for width in widths]
+        parts = w.outputs("Split", [x.name, w.integers(*widths)], layouts, axis=1) if len(layouts) > 1 else [x]
+        values = {i.name: w.reshape(part, i.shape) for i, part in zip(layer.inputs, parts, strict=True)}
     for node in layer.nodes:
         ys = [values[name] for name in node.inputs]
         y = ys[0]
         if len(ys) > 1:
-            y = _merged(w, node.merge, ys)
+            y = _emit_merge(w, node.merge, ys)
         owner = node.name if node.layer is not None else node.shares
         inner = layers.get(owner or "")
         if owner and inner is not None:
-            y = _write(w, inner, p.get(owner, {}), y, f"{path}/{owner}")
+            y = _emit_layer(w, inner, p.get(owner, {}), y, f"{path}/{owner}")
         values[node.name] = y
     outs = [values[name] for name in layer.outputs]
-    return outs[0] if len(outs) == 1 else w.joined([w.reshaped(y, (math.prod(y.shape),)) for y in outs])
+    return outs[0] if len(outs) == 1 else w.concatenate([w.reshape(y, (math.prod(y.shape),)) for y in outs])
 
 
-def _merged(w: Writer, how: Merge, ys: list[Value]) -> Value:
+def _emit_merge(w: Writer, how: Merge, ys: list[Value]) -> Value:
     if how == "concat":
-        return w.joined(ys)
+        return w.concatenate(ys)
     if how == "matmul":
-        a, b = map(w.plain, ys)
+        a, b = map(w.restore_order, ys)
         return w.node("MatMul", [a.name, b.name], (*a.shape[:-1], b.shape[-1]))
     if how == "select":
         order = ys[1].order
-        condition, a, b = (w.turned(y, order) for y in ys)
+        condition, a, b = (w.transpose(y, order) for y in ys)
         condition = w.node("Cast", [condition.name], a.shape, order, to=BOOL)
         return w.node("Where", [condition.name, a.name, b.name], a.shape, order)
-    return w.combined(MERGES[how], ys)
+    return w.combine(MERGES[how], ys)
 
 
-def _transformer(w: Writer, layer: TransformerBlock, p: Params, x: Value, path: str) -> Value:
+def _emit_transformer(w: Writer, layer: TransformerBlock, p: Params, x: Value, path: str) -> Value:
     if layer.mask_value is not None:
-        raise refused(layer, "ONNX has no word for steps that do not count. Leave out mask_value?")
+        raise build_export_error(layer, MASKING_UNSUPPORTED)
     parts = {name: inner for name, inner, _ in layer.children(x.shape)}
 
     def run(name: str, x: Value) -> Value:
         inner = parts.get(name, Dropout(0))
-        return _write(w, inner, p.get(name, {}), x, f"{path}/{name}")
+        return _emit_layer(w, inner, p.get(name, {}), x, f"{path}/{name}")
 
     for norm, body, _ in STAGES:
         if layer.pre_norm:
-            x = w.combined("Add", [x, run(body, run(norm, x))])
+            x = w.combine("Add", [x, run(body, run(norm, x))])
         else:
-            x = run(norm, w.combined("Add", [x, run(body, x)]))
+            x = run(norm, w.combine("Add", [x, run(body, x)]))
     return x
 
 
@@ -142,10 +159,10 @@ WALKERS: dict[type[Layer], Walker] = {
     **FORMULA_EMITTERS,
     **SEQUENCE_EMITTERS,
     **TABLE_EMITTERS,
-    Checkpointed: _checkpointed,
-    Concat: _concat,
-    Graph: _graph,
-    Residual: _residual,
-    Sequential: _sequential,
-    TransformerBlock: _transformer,
+    Checkpointed: _emit_checkpointed,
+    Concat: _emit_concat,
+    Graph: _emit_graph,
+    Residual: _emit_residual,
+    Sequential: _emit_sequential,
+    TransformerBlock: _emit_transformer,
 }

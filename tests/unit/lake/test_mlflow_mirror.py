@@ -1,8 +1,11 @@
-"""MLflow's alias follows the version in service. Skipped where mlflow is not installed: it brings half a gigabyte."""
+"""MLflow's "champion" alias follows the production version."""
 
 from __future__ import annotations
 
+import re
+import sys
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -15,11 +18,11 @@ from sparkdl.storage.files import LocalFiles
 from tests.support.lakes import TABLES, Tables, day, run_night
 
 mlflow = pytest.importorskip("mlflow")
-pytest.importorskip("sqlalchemy")  # for a database of its own; a tracking server needs none here
+pytest.importorskip("sqlalchemy")  # for MLflow's SQLite store
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_the_alias_follows_what_serves(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_alias_follows_promotion_and_rollback(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     uri = f"sqlite:///{tmp_path}/mlflow.db"
     registry = Registry(LocalFiles(), str(tmp_path), "blobs")
@@ -31,8 +34,8 @@ def test_the_alias_follows_what_serves(tmp_path: Path, monkeypatch: pytest.Monke
     client = mlflow.MlflowClient(uri, uri)
 
     def champion() -> tuple[str, str]:
-        found = client.get_model_version_by_alias("blobs", "champion")
-        return str(found.version), found.tags["sparkdl_version"]
+        aliased = client.get_model_version_by_alias("blobs", "champion")
+        return str(aliased.version), aliased.tags["sparkdl_version"]
 
     assert champion() == ("2", "000002")
     registry.rollback()
@@ -40,9 +43,50 @@ def test_the_alias_follows_what_serves(tmp_path: Path, monkeypatch: pytest.Monke
     assert champion() == ("1", "000001")
     assert len(client.search_model_versions("name = 'blobs'")) == 2
     mlflow.set_tracking_uri(uri)
+    monkeypatch.setattr(sys, "path", [*sys.path])  # MLflow prepends the model's code folder
     model = mlflow.pyfunc.load_model("models:/blobs@champion")
     rows = lake[5].drop_columns(["y"])
-    own = sparkdl.load(registry.version("1").model)
-    expected = np.array(own.classes)[own.predict(rows).argmax(axis=1)]
+    original = sparkdl.load(registry.version("1").model)
+    expected = np.array(original.classes)[original.predict(rows).argmax(axis=1)]
     assert list(model.predict(rows.to_pandas())) == list(expected)
     assert np.mean(expected == lake[5]["y"].to_numpy()) > 0.9
+
+
+class RestrictedClient:
+    """A real client for a local database, with the restrictions that MLflow's Unity Catalog store imposes."""
+
+    def __init__(self, uri: str, *_: object) -> None:
+        self._client = mlflow.MlflowClient(uri, uri)
+
+    def __getattr__(self, name: str) -> Any:
+        assert name not in ("search_registered_models", "get_latest_versions", "transition_model_version_stage")
+        return getattr(self._client, name)
+
+    def search_model_versions(self, filter_string: str, page_token: str | None = None) -> Any:
+        assert re.fullmatch(r"name = '[\w.]+'", filter_string)
+        page = self._client.search_model_versions(filter_string, max_results=1, page_token=page_token)
+        page[:] = [mlflow.entities.model_registry.ModelVersionSearch(v.name, v.version, 0) for v in page]
+        return page
+
+    def create_model_version(self, name: str, source: str, *args: Any, **kwargs: Any) -> Any:
+        from mlflow.store._unity_catalog.registry.rest_store import UcModelRegistryStore
+
+        UcModelRegistryStore._validate_model_signature(None, source)
+        return self._client.create_model_version(name, source, *args, **kwargs)
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore")
+def test_recreated_registry_is_matched_by_content(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("sparkdl.lake.registry.mlflow.create_client", RestrictedClient)
+    uri, name = f"sqlite:///{tmp_path}/mlflow.db", "main.models.blobs"
+    lake = Tables({number: day(number) for number in range(1, 5)})
+    config = from_dict(TABLES | {"registry": {"path": str(tmp_path), "name": name}})
+    old, new = (Registry(LocalFiles(), str(tmp_path / folder), name) for folder in ("old", "new"))
+    run_night(config, old, lake, 3)
+    run_night(config, new, lake, 4)
+    for registry, expected in ((old, "1"), (new, "2"), (new, "2"), (old, "1")):
+        assert mirror(registry, uri) == expected
+        champion = RestrictedClient(uri).get_model_version_by_alias(name, "champion")
+        assert (str(champion.version), champion.tags["sparkdl_version"]) == (expected, "000001")

@@ -1,4 +1,4 @@
-"""Params as Spark ML's users know them, and objects of this package as their values. No JVM takes part."""
+"""Conversion, validation and copying of estimator params, without a JVM."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
+import pandas as pd
 import pytest
 from pyspark.ml.param import Param
 
@@ -40,11 +41,11 @@ def test_params_belong_to_their_stage_and_have_getters_and_setters(cls: Any) -> 
     assert not stage.isDefined("maxIter")
     assert stage.setMaxIter(3) is stage
     assert (stage.getMaxIter(), stage.isSet(stage.maxIter)) == (3, True)
-    assert "maxIter: number of epochs" in stage.explainParams()
+    assert "maxIter: maximum number of epochs" in stage.explainParams()
 
 
 @pytest.mark.parametrize("cls", ESTIMATORS)
-def test_the_constructor_takes_keywords_alone(cls: Any) -> None:
+def test_constructor_is_keyword_only(cls: Any) -> None:
     stage = cls(maxIter=5, labelCol="y", weightCol=None)
     assert (stage.getMaxIter(), stage.getLabelCol(), stage.isSet("weightCol")) == (5, "y", False)
     assert stage.setParams(labelCol="z").getMaxIter() == 5
@@ -55,7 +56,7 @@ def test_the_constructor_takes_keywords_alone(cls: Any) -> None:
 
 
 @pytest.mark.parametrize("cls", ESTIMATORS)
-def test_a_copy_has_the_uid_and_values_of_its_own(cls: Any) -> None:
+def test_copy_keeps_the_uid_and_has_independent_values(cls: Any) -> None:
     stage = cls(maxIter=5)
     other = stage.copy({stage.batchSize: 8, stage.maxIter: 2})
     assert other.uid == stage.uid
@@ -67,7 +68,7 @@ def test_values_are_converted_to_plain_numbers() -> None:
     stage = NeuralNetworkClassifier(maxIter=np.int64(3), stepSize=np.float64(0.5), thresholds=np.array([0.5, 0.5]))
     for value in (stage.getMaxIter(), stage.getStepSize(), stage.getThresholds()[0]):
         assert type(value) in (int, float)
-    assert NeuralNetworkClassifier(featuresCol=("a", "b")).getFeaturesCol() == ["a", "b"]
+    assert NeuralNetworkClassifier(featuresCol=pd.Index(["a", "b"])).getFeaturesCol() == ["a", "b"]
 
 
 @pytest.mark.parametrize(
@@ -76,12 +77,14 @@ def test_values_are_converted_to_plain_numbers() -> None:
         ({"numWorkers": 0}, "numWorkers must be an integer >= 1; got 0"),
         ({"numWorkers": -1}, "numWorkers must be an integer >= 1; got -1"),
         ({"maxIter": 0}, "maxIter must be an integer >= 1; got 0"),
+        ({"solver": "gd"}, 'For gradient descent, set optimizer="sgd"'),
+        ({"layers": [3]}, "layers must list at least two positive sizes"),
         ({"maxIter": "many"}, '"maxIter"'),
         ({"featuresCol": [1]}, '"featuresCol"'),
-        ({"optimizer": "adm"}, 'estimator: optimizer.name must be one of .* Did you mean "adam"?'),
+        ({"optimizer": "adm"}, "estimator: optimizer.name must be one of .* Did you mean .adam"),
         ({"optimizer": {"name": "adam", "lr": -1}}, r"optimizer\.lr must be a number > 0; got -1"),
-        ({"optimizer": MSE()}, '"optimizer".*optimizer is one of sparkdl.s, a name or a table; got MSE'),
-        ({"network": "reznet"}, 'network must be one of .* Did you mean "resnet"?'),
+        ({"optimizer": MSE()}, '"optimizer".*optimizer must be .* a name or a dict; got MSE'),
+        ({"network": "reznet"}, "network must be one of .* Did you mean .resnet"),
         ({"network": 3}, "network must be a name, layers"),
         ({"network": "nowhere:net"}, "names the module nowhere, which cannot be imported"),
         ({"training": {"clip_nrm": 1}}, "unknown key training.clip_nrm; did you mean training.clip_norm?"),
@@ -90,14 +93,14 @@ def test_values_are_converted_to_plain_numbers() -> None:
     ],
     ids=str,
 )
-def test_wrong_values_are_refused_when_they_are_set(given: dict[str, Any], message: str) -> None:
+def test_invalid_values_are_rejected_when_set(given: dict[str, Any], message: str) -> None:
     with pytest.raises((TypeError, ValueError), match=message):
         NeuralNetworkClassifier(**given)
 
 
 @dataclass(frozen=True)
 class Halving(Schedule):
-    """A schedule of the user's own."""
+    """A custom schedule."""
 
     def factor(self, *_: Any) -> float:
         return 0.5
@@ -105,12 +108,12 @@ class Halving(Schedule):
 
 @dataclass(frozen=True)
 class Doubled(ReLU):
-    """A layer of the user's own."""
+    """A custom layer."""
 
 
 @dataclass(frozen=True)
-class OwnLoss(MSE):
-    """A loss of the user's own."""
+class CustomLoss(MSE):
+    """A custom loss."""
 
 
 @pytest.mark.parametrize(
@@ -120,9 +123,10 @@ class OwnLoss(MSE):
         ("optimizer", {"name": "adam", "lr": 0.5}, Adam(0.5)),
         ("optimizer", Adam(0.5), Adam(0.5)),
         ("schedule", {"name": "cosine", "warmup_steps": 5}, WarmUp(steps=5, then=Cosine())),
+        ("training", Training(epochs=10, batch_size=32), {"epochs": 10, "batch_size": 32}),
         ("loss", "huber", Huber()),
         ("loss", SoftmaxCrossEntropy(label_smoothing=0.1), SoftmaxCrossEntropy(label_smoothing=0.1)),
-        ("loss", OwnLoss(), OwnLoss()),
+        ("loss", CustomLoss(), CustomLoss()),
         ("strategy", "allreduce", AllReduce()),
         ("strategy", Gossip(), Gossip()),
         ("network", "mlp", "mlp"),
@@ -145,8 +149,8 @@ class OwnLoss(MSE):
         ),
     ],
 )
-def test_values_are_plain_data_that_stand_for_objects(name: str, given: Any, meant: Any) -> None:
-    """Also in grids, which CrossValidator saves by itself."""
+def test_param_values_round_trip_through_json(name: str, given: Any, meant: Any) -> None:
+    """CrossValidator saves its parameter grid as JSON without going through our writer."""
     value = converter(name)(given)
     assert json.loads(json.dumps(value)) == value
     assert converter(name)(value) == value
@@ -158,10 +162,10 @@ def test_values_are_plain_data_that_stand_for_objects(name: str, given: Any, mea
     [("network", lambda shape, outputs: Dense(outputs)), ("schedule", Halving()), ("callbacks", [Callback()])],
     ids=["network", "schedule", "callbacks"],
 )
-def test_what_only_this_session_knows_stays_an_object(name: str, value: Any) -> None:
+def test_unserializable_values_are_kept_as_objects(name: str, value: Any) -> None:
     assert as_object(name, converter(name)(value)) == value
 
 
-def test_a_table_s_rules_hold_for_objects_within_it() -> None:
-    with pytest.raises(ConfigError, match=r"training\.metrics\[0\] must be a name or a table"):
+def test_nested_dict_values_are_validated() -> None:
+    with pytest.raises(ConfigError, match=r"training\.metrics\[0\] must be a name or a dict"):
         NeuralNetworkClassifier(training={"metrics": [3]})

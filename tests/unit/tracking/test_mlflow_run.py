@@ -1,7 +1,8 @@
-"""Fits as runs of MLflow, in a database of its own. Skipped where mlflow is not installed."""
+"""Logging fits to MLflow runs in a SQLite database."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from sparkdl.cli import job
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.tracking import MlflowRun
-from sparkdl.tracking.mlflow_model import unusable
+from sparkdl.tracking.mlflow_model import build_connection_error
 from sparkdl.train import Callback, Run
 
 mlflow = pytest.importorskip("mlflow")
@@ -27,7 +28,7 @@ SPEC = sparkdl.DataSpec(features=("size", "count", "colour"), label="big", valid
 
 
 def table(rows: int = 120) -> pa.Table:
-    """Numbers, whole numbers with gaps, text; the label follows from the first."""
+    """Create float, nullable integer and text features. The label is the sign of `size`."""
     rng = np.random.default_rng(3)
     size = rng.normal(size=rows)
     count = pa.array(rng.integers(0, 5, rows), pa.int64(), mask=rng.random(rows) < 0.1)
@@ -37,7 +38,8 @@ def table(rows: int = 120) -> pa.Table:
 
 @pytest.fixture
 def uri(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
-    monkeypatch.chdir(tmp_path)  # where MLflow puts files unless told otherwise
+    monkeypatch.chdir(tmp_path)  # MLflow stores artifacts in the working directory
+    monkeypatch.setattr(sys, "path", [*sys.path])  # and prepends the code folder of each loaded model
     return f"sqlite:///{tmp_path}/mlflow.db"
 
 
@@ -46,7 +48,7 @@ def fit(callback: Callback, *more: Callback, **settings: Any) -> sparkdl.Trained
     return sparkdl.fit(table(), "tabular", SPEC, callbacks=[callback, *more], workers=1, **settings)
 
 
-def test_a_fit_becomes_a_run_whose_model_mlflow_loads(uri: str) -> None:
+def test_fit_logs_params_metrics_and_a_loadable_model(uri: str) -> None:
     tracker = MlflowRun(uri, experiment="sizes", name="first", register="size", interval_s=0)
     model = fit(tracker)
     client = mlflow.MlflowClient(uri, uri)
@@ -61,7 +63,7 @@ def test_a_fit_becomes_a_run_whose_model_mlflow_loads(uri: str) -> None:
     assert tracker.log_model(model) == "1"
     mlflow.set_tracking_uri(uri)
     rows = table().drop_columns(["big"]).to_pandas()
-    assert rows["count"].dtype == float  # as pandas has whole numbers with gaps
+    assert rows["count"].dtype == float  # pandas stores integers with missing values as floats
     expected = model.predict(table())
     for address in (f"runs:/{tracker.run_id}/model", "models:/size/1"):
         loaded = mlflow.pyfunc.load_model(address)
@@ -69,20 +71,20 @@ def test_a_fit_becomes_a_run_whose_model_mlflow_loads(uri: str) -> None:
         assert np.array_equal(loaded.predict(rows, params={"probability": True}), expected)
 
 
-def test_a_failure_ends_the_run_and_says_why(uri: str) -> None:
+def test_failed_run_is_tagged_with_the_redacted_error(uri: str) -> None:
     class Failing(Callback):
         def epoch_end(self, run: Run, logs: Any) -> None:
-            raise TrainingError("the disk is full")
+            raise TrainingError("cannot write to https://me:hunter22@store.invalid/x")
 
     tracker = MlflowRun(uri)
     with pytest.raises(TrainingError):
         fit(tracker, Failing())
     run = mlflow.MlflowClient(uri, uri).get_run(tracker.run_id)
     assert run.info.status == "FAILED"
-    assert run.data.tags["error"] == "TrainingError: the disk is full"
+    assert run.data.tags["error"] == "TrainingError: cannot write to https://me:***@store.invalid/x"
 
 
-def test_a_resumed_fit_goes_on_with_its_run(uri: str, tmp_path: Path) -> None:
+def test_resumed_fit_continues_its_run(uri: str, tmp_path: Path) -> None:
     plan = CheckpointPlan(str(tmp_path / "checkpoints"))
     first, second = MlflowRun(uri), MlflowRun(uri)
     settings: dict[str, Any] = {"checkpoints": plan, "optimizer": "adam", "schedule": "constant"}
@@ -93,22 +95,22 @@ def test_a_resumed_fit_goes_on_with_its_run(uri: str, tmp_path: Path) -> None:
     assert [m.step for m in history] == [1, 2, 3, 4, 5]
 
 
-def test_an_address_that_mlflow_cannot_use_is_told_before_training(tmp_path: Path) -> None:
+def test_unusable_uri_fails_before_training(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match=r"MLflow cannot be used at sqlite:.*/file/mlflow\.db: "):
         fit(MlflowRun(f"sqlite:///{tmp_path}/file/mlflow.db"))
 
 
 def test_errors_do_not_show_passwords() -> None:
-    error = unusable("postgresql://me:secret@db/mlflow", TimeoutError())
+    error = build_connection_error("postgresql://me:secret@db/mlflow", TimeoutError())
     assert str(error).startswith("MLflow cannot be used at postgresql://...@db/mlflow: TimeoutError")
 
 
-def test_training_goes_on_without_mlflow_and_makes_up_for_it(uri: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_metrics_are_resent_after_an_outage(uri: str, caplog: pytest.LogCaptureFixture) -> None:
     tracker = MlflowRun(uri)
 
     class Outage(Callback):
-        """MLflow refuses what comes in the second epoch."""
+        """Makes MLflow requests fail during the second epoch."""
 
         def epoch_end(self, run: Run, logs: Any) -> None:
             send: Callable[..., Any] = mlflow.MlflowClient(uri, uri).log_batch
@@ -125,14 +127,14 @@ def test_training_goes_on_without_mlflow_and_makes_up_for_it(uri: str, caplog: p
     assert [m.step for m in history] == [1, 2, 3]
 
 
-def test_a_job_tracks_as_its_configuration_says(uri: str, tmp_path: Path) -> None:
+def test_job_logs_test_metrics_and_registers_the_model(uri: str, tmp_path: Path) -> None:
     import pyarrow.parquet as pq
 
     pq.write_table(table(), tmp_path / "sizes.parquet")
     config = from_dict(
         {
             "data": {"train": "sizes.parquet", "test": "sizes.parquet", "features": SPEC.features, "label": "big"},
-            "training": {"epochs": 2, "batch_size": 20, "master": "threads"},
+            "training": {"epochs": 2, "batch_size": 20, "backend": "threads"},
             "tracking": {"mlflow": uri, "experiment": "nightly", "register": "size"},
         }
     )

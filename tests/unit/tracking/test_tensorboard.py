@@ -1,4 +1,4 @@
-"""Curves that TensorBoard itself reads back. Skipped where the packages are not installed."""
+"""Event files, read back with TensorBoard's own reader."""
 
 from __future__ import annotations
 
@@ -26,38 +26,38 @@ def fit(tracker: TensorBoard, epochs: int = 2, checkpoints: CheckpointPlan | Non
     )
 
 
-def curves(path: str) -> dict[str, list[tuple[int, float]]]:
-    """What TensorBoard shows: (step, value) of each figure."""
-    found = accumulator.EventAccumulator(path)
-    found.Reload()
-    return {tag: [(e.step, e.value) for e in found.Scalars(tag)] for tag in found.Tags()["scalars"]}
+def read_scalars(path: str) -> dict[str, list[tuple[int, float]]]:
+    """Read the (step, value) points of each scalar tag."""
+    events = accumulator.EventAccumulator(path)
+    events.Reload()
+    return {tag: [(e.step, e.value) for e in events.Scalars(tag)] for tag in events.Tags()["scalars"]}
 
 
-def test_each_fit_has_a_folder_of_curves(tmp_path: Path) -> None:
+def test_each_fit_writes_scalars_to_its_own_folder(tmp_path: Path) -> None:
     tracker, other = TensorBoard(str(tmp_path / "runs"), interval_s=0), TensorBoard(str(tmp_path / "runs"))
     history = fit(tracker).history
     fit(other)
     assert len(list((tmp_path / "runs").iterdir())) == 2
     assert tracker.path is not None
-    found = curves(tracker.path)
-    steps, losses = zip(*found["loss/train"], strict=True)
+    events = read_scalars(tracker.path)
+    steps, losses = zip(*events["loss/train"], strict=True)
     assert list(steps) == history["step"]
     assert losses == pytest.approx(history["loss"])
-    assert [step for step, _ in found["loss/valid"]] == history["step"]
-    assert [step for step, _ in found["update/loss"]] == [*range(1, history["step"][-1] + 1)]
+    assert [step for step, _ in events["loss/valid"]] == history["step"]
+    assert [step for step, _ in events["update/loss"]] == [*range(1, history["step"][-1] + 1)]
 
 
-def test_a_resumed_fit_goes_on_in_its_folder(tmp_path: Path) -> None:
+def test_resumed_fit_continues_in_its_folder(tmp_path: Path) -> None:
     plan = CheckpointPlan(str(tmp_path / "checkpoints"))
     first, second = TensorBoard(str(tmp_path / "runs")), TensorBoard(str(tmp_path / "runs"))
     fit(first, checkpoints=plan)
     history = fit(second, 4, plan).history
     assert first.path is not None
     assert second.path == first.path
-    assert [step for step, _ in curves(first.path)["loss/valid"]] == history["step"]
+    assert [step for step, _ in read_scalars(first.path)["loss/valid"]] == history["step"]
 
 
-def test_a_folder_that_cannot_be_written_is_told_before_training(tmp_path: Path) -> None:
+def test_unwritable_folder_fails_before_training(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match="TensorBoard's folder cannot be written"):
         fit(TensorBoard(str(tmp_path / "file" / "runs")))

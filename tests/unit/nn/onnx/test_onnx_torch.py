@@ -1,7 +1,7 @@
-"""Small networks of PyTorch through ONNX: read, run, trained and written again.
+"""Import, run, train and re-export small PyTorch networks.
 
-The files in tests/golden/onnx are what both exporters of torch 2.13 make, for any number of rows and for two
-(bench/onnx_models.py wrote them). Where torch is installed, they are exported anew and compared with torch itself.
+bench/onnx_models.py wrote tests/golden/onnx with both exporters of torch 2.13, for a dynamic batch size and for a batch
+size of 2. The networks are also exported with the installed torch and compared with its outputs.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from tests.support.onnx_cases import outputs
 from tests.support.onnx_foreign import close, onnx_outputs
 
 RNG = np.random.default_rng(6)
-ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[4]
 FILES = sorted((GOLDEN / "onnx").glob("*.onnx"))
 
 
 class AnyLoss(MSE):
-    """For nets with outputs of any shape."""
+    """A loss that accepts any output shape."""
 
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         pass
@@ -41,7 +41,7 @@ def samples(model: Any, rows: int) -> Array:
     return RNG.standard_normal(shape).astype(np.float32)
 
 
-def test_all_nets_are_there() -> None:
+def test_golden_files_are_complete() -> None:
     assert len(FILES) == 15 * 4
 
 
@@ -66,13 +66,13 @@ def test_exported_nets_are_read_trained_and_written_again(path: Path) -> None:
         losses.append(sums.loss / sums.weight)
         params[trained] -= 0.05 * grad[trained] / sums.weight
     assert losses[-1] < losses[0]
-    # Biases before a normalisation have none, nor has the state that a backward pass in time has after its first step.
+    # A bias before normalization has no gradient, nor do the recurrent weights of a reverse direction's first step.
     alive = [s for s in model.layout.trainable_segments if not s.name.endswith(("/b", "_reverse/U"))]
     assert all(grad[s.start : s.stop].any() for s in alive)
 
 
 @pytest.mark.parametrize("path", [p for p in FILES if p.stem.endswith("any")], ids=lambda path: path.stem)
-def test_nets_for_any_number_of_rows(path: Path) -> None:
+def test_dynamic_batch_models_accept_any_batch_size(path: Path) -> None:
     source = onnx.load(path)
     x = samples(source, 5)
     close(outputs(from_onnx(source), x.astype(np.float32)), onnx_outputs(source, x))
@@ -94,7 +94,7 @@ def test_damaged_files_give_a_network_or_a_clear_error() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("name", sorted({path.stem.partition("-")[0] for path in FILES}))
 @pytest.mark.parametrize("exporter", ["dynamo", "script"])
-def test_nets_as_the_installed_torch_exports_them(name: str, exporter: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fresh_exports_match_torch(name: str, exporter: str, monkeypatch: pytest.MonkeyPatch) -> None:
     torch = pytest.importorskip("torch")
     pytest.importorskip("onnxscript")
     monkeypatch.syspath_prepend(ROOT / "bench")

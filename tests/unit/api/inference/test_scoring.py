@@ -1,19 +1,25 @@
-"""Predictions from Arrow batches, as executors make them: no JVM takes part."""
+"""Scoring Arrow batches, arrays and pandas rows without Spark."""
 
 from __future__ import annotations
 
 import math
+import subprocess
+import sys
 import tracemalloc
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pandas as pd
 import pyarrow as pa
 import pytest
 from pyspark.sql import types as T
 
 from sparkdl.api import TrainedModel, fit
-from sparkdl.api.inference.scoring import VECTOR, Outputs, Scorer
+from sparkdl.api.inference.scoring import Outputs, Scorer
+from sparkdl.api.inference.session_zone import restore_session_zone
+from sparkdl.api.inference.spark import VECTOR
 from sparkdl.data import DataSpec
 from sparkdl.errors import DataError
 from sparkdl.nn import Dense, GlobalAvgPool, Loss, MemberDense, MemberMean, Members, Sequential
@@ -58,7 +64,7 @@ def test_large_images_are_scored_a_few_at_a_time(trained: TrainedModel) -> None:
     assert prediction.drop_null().to_pylist() == [trained.classes[k] for k in expected.argmax(axis=1)]
 
 
-def test_no_rows_and_none_that_can_be_used(trained: TrainedModel) -> None:
+def test_empty_and_all_invalid_batches_give_nulls(trained: TrainedModel) -> None:
     scorer = Scorer(trained.model, trained.params, trained.data)
     for files in ([], [None, b"short"]):
         scored = scorer.score(pa.record_batch({"image": pa.array(files, pa.binary())}))
@@ -66,7 +72,7 @@ def test_no_rows_and_none_that_can_be_used(trained: TrainedModel) -> None:
             assert len(column) == column.null_count == len(files)
 
 
-def test_a_row_is_named_by_its_place_in_the_batch(trained: TrainedModel) -> None:
+def test_error_counts_rows_across_chunks(trained: TrainedModel) -> None:
     strict = replace(trained.data, spec=replace(trained.data.spec, handle_invalid="error"))
     files = [*(f.as_py() for f in images(70)["image"]), b"short"]
     with pytest.raises(DataError, match="row 70, column 'image': 5 bytes"):
@@ -75,7 +81,7 @@ def test_a_row_is_named_by_its_place_in_the_batch(trained: TrainedModel) -> None
 
 @pytest.mark.parametrize("loss", [SoftmaxCrossEntropy(), BinaryCrossEntropy(), MSE()], ids=["classes", "yes", "value"])
 def test_a_row_whose_output_is_nan_has_no_prediction(loss: Loss) -> None:
-    """A null feature that is kept is NaN to the network, which can make nothing of it."""
+    """With handle_invalid="keep", a null feature reaches the network as NaN."""
     table = pa.table({"a": [0.0, 1.0] * 8, "b": [1.0, 2.0] * 8, "y": [0, 1] * 8})
     spec = DataSpec(("a", "b"), "y", handle_invalid="keep")
     net = Dense(2 if isinstance(loss, SoftmaxCrossEntropy) else 1)
@@ -87,8 +93,8 @@ def test_a_row_whose_output_is_nan_has_no_prediction(loss: Loss) -> None:
     assert scorer.score(batch.slice(3)).field("prediction").to_pylist() == [None]
 
 
-def two_classes(labels: list[Any], loss: Loss) -> Scorer:
-    """Logits (-x, x), or x alone, of one column."""
+def create_binary_scorer(labels: list[Any], loss: Loss) -> Scorer:
+    """Create a binary scorer with logits (-x, x), or with the single logit x."""
     table = pa.table({"x": [0.0, 1.0] * 4, "y": labels * 4})
     spec = DataSpec(("x",), "y")
     model = fit(
@@ -100,8 +106,8 @@ def two_classes(labels: list[Any], loss: Loss) -> Scorer:
 
 
 @pytest.mark.parametrize("loss", [SoftmaxCrossEntropy(), BinaryCrossEntropy()], ids=["two logits", "one"])
-def test_columns_are_those_of_spark_ml(loss: Loss) -> None:
-    scorer, x = two_classes([0, 1], loss), np.array([-2.0, 0.5])
+def test_outputs_follow_spark_ml_conventions(loss: Loss) -> None:
+    scorer, x = create_binary_scorer([0, 1], loss), np.array([-2.0, 0.5])
     assert [f.dataType for f in scorer.schema] == [T.DoubleType(), VECTOR, VECTOR]
     scored = scorer.score(pa.record_batch({"x": x}))
     factor = 2 if loss.target == "classes" else 1
@@ -123,7 +129,7 @@ def test_columns_are_those_of_spark_ml(loss: Loss) -> None:
     ids=str,
 )
 def test_predictions_have_the_type_of_the_labels(labels: list[Any], kind: T.DataType, predicted: Any) -> None:
-    scorer, batch = two_classes(labels, SoftmaxCrossEntropy()), pa.record_batch({"x": [1.0]})
+    scorer, batch = create_binary_scorer(labels, SoftmaxCrossEntropy()), pa.record_batch({"x": [1.0]})
     assert scorer.schema["prediction"].dataType == kind
     assert scorer.score(batch).field("prediction").to_pylist() == [predicted]
     indexed = replace(scorer, outputs=Outputs(probability="", indexed=True))
@@ -136,13 +142,13 @@ def test_predictions_have_the_type_of_the_labels(labels: list[Any], kind: T.Data
 )
 def test_thresholds_divide_the_probabilities(thresholds: tuple[float, ...], predicted: float) -> None:
     """x = 0.5: probabilities 0.27 and 0.73."""
-    scorer = replace(two_classes([0, 1], SoftmaxCrossEntropy()), outputs=Outputs(thresholds=thresholds))
+    scorer = replace(create_binary_scorer([0, 1], SoftmaxCrossEntropy()), outputs=Outputs(thresholds=thresholds))
     assert scorer.score(pa.record_batch({"x": [0.5]})).field("prediction").to_pylist() == [predicted]
 
 
 @pytest.mark.parametrize("loss", [SoftmaxCrossEntropy(), MemberMean(SoftmaxCrossEntropy())], ids=["one", "members"])
-def test_raw_predictions_have_an_entry_a_class_and_rank_rows_by_themselves(loss: Loss) -> None:
-    """Spark's evaluators and OneVsRest look at one entry alone, whatever a shift of all logits makes of it."""
+def test_raw_predictions_are_centered_logits(loss: Loss) -> None:
+    """Spark's evaluators and OneVsRest rank rows by one entry, so logits must not have an arbitrary shift."""
     rng = np.random.default_rng(0)
     x = rng.normal(size=(40, 3))
     table = pa.table({"x": pa.FixedSizeListArray.from_arrays(x.ravel(), 3), "y": [i % 3 for i in range(40)]})
@@ -153,3 +159,91 @@ def test_raw_predictions_have_an_entry_a_class_and_rank_rows_by_themselves(loss:
     raw, probability = (np.array(scored.field(name).to_pylist()) for name in ("raw", "probability"))
     np.testing.assert_allclose(np.exp(raw) / np.exp(raw).sum(axis=1, keepdims=True), probability, rtol=1e-5)
     np.testing.assert_allclose(raw.sum(axis=1), 0, atol=1e-5)
+
+
+def fit_briefly(table: pa.Table, net: Any, **options: Any) -> TrainedModel:
+    spec = DataSpec(tuple(table.column_names[:-1]), table.column_names[-1], **options)
+    return fit(table, net, spec, training=Training(epochs=1), workers=1)
+
+
+@pytest.fixture(scope="module")
+def cities() -> TrainedModel:
+    return fit_briefly(pa.table({"x": [0.0, 1.0] * 4, "city": ["Ulm", "Kiel"] * 4, "y": ["a", "b"] * 4}), Dense(2))
+
+
+def test_array_layout_is_checked() -> None:
+    x = np.random.default_rng(0).normal(size=(6, 4, 4, 3))
+    table = pa.table({"x": x.reshape(6, -1).tolist(), "y": [0, 1] * 3})
+    model = fit_briefly(table, "mlp", shape=(4, 4, 3))
+    for accepted in (x, x.reshape(6, 48), x[:, None], x.tolist()):
+        np.testing.assert_allclose(model.predict(accepted), model.predict(table), rtol=1e-5)
+    assert model.predict([]).shape == (0, 2)
+    for wrong, hint in (
+        (x.transpose(0, 3, 1, 2), "Channels must come last"),
+        (x[0], "batch axis"),
+        (x[:, :2], "Reshape"),
+    ):
+        with pytest.raises(DataError, match=rf"shape \(N, 4, 4, 3\); got .*{hint}"):
+            model.predict(wrong)
+    with pytest.raises(DataError, match="rows of equal length"):
+        model.predict([[1.0], [1.0, 2.0]])
+
+
+def test_unseen_categories_are_reported(cities: TrainedModel, caplog: pytest.LogCaptureFixture) -> None:
+    rows = pa.table({"x": [0.0] * 4, "city": ["Ulm", "Bonn", None, "Kiel"], "y": ["a"] * 4})
+    assert cities.measure_unseen(rows) == {"city": 0.25}
+    for call in (cities.predict, cities.evaluate):
+        caplog.clear()
+        call(rows.slice(2))
+        assert "vocabulary" not in caplog.text
+        call(rows)
+        assert "Share of 4 rows: 'city' 25.0%" in caplog.text
+
+
+def test_evaluate_excludes_and_counts_unseen_labels(cities: TrainedModel, caplog: pytest.LogCaptureFixture) -> None:
+    rows = pa.table({"x": [0.0, 1.0, 2.0], "city": ["Ulm"] * 3, "y": ["a", "b", "A"]})
+    assert cities.evaluate(rows) == pytest.approx(cities.evaluate(rows.slice(0, 2)) | {"unseen_label_rows": 1})
+    assert "1 of 3 rows have a label, such as 'A'" in caplog.text
+    assert cities.calibration(rows).counts[:2].sum() == 2
+    with pytest.raises(DataError, match="must be spelled as in the training data"):
+        cities.evaluate(rows.slice(2))
+
+
+def test_tabular_model_accepts_a_batch_of_only_invalid_rows(cities: TrainedModel) -> None:
+    assert cities.tolerant().predict_labels({"x": math.inf, "city": "Ulm"}).tolist() == [None]
+
+
+def test_nan_in_a_text_column_is_a_missing_value(cities: TrainedModel) -> None:
+    expected = cities.predict(pa.table({"x": [1.0], "city": pa.array([None], pa.string())}))
+    np.testing.assert_array_equal(cities.predict(pd.DataFrame({"x": [1], "city": [math.nan]})), expected)
+
+
+def test_output_batches_are_bounded_by_bytes() -> None:
+    spec, table = DataSpec(("x",), "y"), pa.table({"x": [0.0, 1.0], "y": [0, 1]})
+    model = fit(table, Dense(5000), spec, classes=range(5000), training=Training(epochs=1), workers=1)
+    chunks = Scorer(model.model, model.params, model.data).score_batches([pa.record_batch({"x": np.zeros(2000)})])
+    rows, sizes = zip(*((len(chunk), chunk.nbytes) for chunk in chunks), strict=True)
+    assert sum(rows) == 2000
+    assert max(sizes) < 20e6  # all rows together take 80 MB
+
+
+def test_loading_and_predicting_do_not_import_spark(cities: TrainedModel, tmp_path: Path) -> None:
+    cities.save(tmp_path / "model")
+    rows = pd.DataFrame({"x": [0.5], "city": ["Ulm"]})
+    rows.to_csv(tmp_path / "rows.csv", index=False)
+    script = (
+        "import sys, sparkdl; print(sparkdl.load(sys.argv[1]).predict(sys.argv[2])[0, 0]); "
+        "assert not {'pyspark', 'py4j'} & sys.modules.keys()"
+    )
+    output = subprocess.check_output(
+        [sys.executable, "-c", script, tmp_path / "model", tmp_path / "rows.csv"], timeout=300
+    )
+    assert float(output) == pytest.approx(cities.predict(rows)[0, 0])
+
+
+def test_session_zone_is_restored_around_a_clock_change() -> None:
+    instants = pd.date_range("2024-03-09", "2024-03-11", freq="30min", tz="America/New_York")
+    batch = restore_session_zone(
+        pa.record_batch({"t": pa.array(instants.tz_localize(None))}), ["t"], "America/New_York"
+    )
+    assert batch["t"].to_pylist() == list(instants)

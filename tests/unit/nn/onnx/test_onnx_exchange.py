@@ -1,4 +1,4 @@
-"""Models written for onnxruntime and read again, and models of others read, all against onnxruntime."""
+"""ONNX export, round trips and import of third-party graphs, all compared with ONNX Runtime."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from sparkdl.nn import (
     Sequential,
 )
 from sparkdl.nn.onnx import Imported, from_onnx, to_onnx
-from sparkdl.nn.onnx.common import library
+from sparkdl.nn.onnx.common import import_onnx
 from sparkdl.nn.onnx.write import WALKERS
 from sparkdl.nn.zoo import ZOO
 from tests.catalogue import LAYERS, LayerCase
@@ -45,7 +45,7 @@ RNG = np.random.default_rng(11)
 
 
 class AnyLoss(MSE):
-    """For nets with outputs of any shape."""
+    """A loss that accepts any output shape."""
 
     def check(self, out_shape: Shape) -> None:
         pass
@@ -58,11 +58,11 @@ def random_params(net: Layer, in_shape: Shape) -> Array:
     return vec.astype(np.float32)
 
 
-def ops(model: Any) -> Counter[str]:
+def count_operators(model: Any) -> Counter[str]:
     return Counter(node.op_type for node in model.graph.node)
 
 
-def check_both_ways(net: Layer, in_shape: Shape, x: Array) -> tuple[Any, Imported]:
+def check_round_trip(net: Layer, in_shape: Shape, x: Array) -> tuple[Any, Imported]:
     model, vec = Model(net, AnyLoss(), in_shape), random_params(net, in_shape)
     written = to_onnx(model, vec)
     y = onnx_outputs(written, x)
@@ -73,25 +73,27 @@ def check_both_ways(net: Layer, in_shape: Shape, x: Array) -> tuple[Any, Importe
     return written, read
 
 
-def speaks_onnx(case: LayerCase) -> bool:
-    """Masked steps and locally connected layers have no words in ONNX."""
+def is_exportable(case: LayerCase) -> bool:
+    """Masked and locally connected layers cannot be exported."""
     return case.mark is None and "classifier-tokens" not in case.id and type(case.layer) in WALKERS
 
 
-def is_read(case: LayerCase) -> bool:
-    """Reading knows no samples of named parts, and no layer whose members have weights of their own."""
+def is_importable(case: LayerCase) -> bool:
+    """Layers with named inputs or per-member weights cannot be imported."""
     return not isinstance(case.layer, MemberDense) and not isinstance(case.in_shape, Inputs)
 
 
-@pytest.mark.parametrize("case", [c for c in LAYERS if speaks_onnx(c) and is_read(c)], ids=lambda case: case.id)
-def test_layers_say_the_same_in_onnx_and_back(case: LayerCase) -> None:
+@pytest.mark.parametrize("case", [c for c in LAYERS if is_exportable(c) and is_importable(c)], ids=lambda case: case.id)
+def test_layer_outputs_survive_a_round_trip(case: LayerCase) -> None:
     x = case.make_x(RNG, (3, *case.in_shape)).astype(np.float32)
-    check_both_ways(case.layer, case.in_shape, x)
+    check_round_trip(case.layer, case.in_shape, x)
 
 
-@pytest.mark.parametrize("case", [c for c in LAYERS if speaks_onnx(c) and not is_read(c)], ids=lambda case: case.id)
-def test_layers_that_are_only_written(case: LayerCase) -> None:
-    """Samples that are made of named parts are an input each."""
+@pytest.mark.parametrize(
+    "case", [c for c in LAYERS if is_exportable(c) and not is_importable(c)], ids=lambda case: case.id
+)
+def test_export_only_layers_match_onnx_runtime(case: LayerCase) -> None:
+    """Each named feature becomes a separate graph input."""
     model, vec = Model(case.layer, AnyLoss(), case.in_shape), random_params(case.layer, case.in_shape)
     x = case.make_x(RNG, (3, *case.in_shape)).astype(np.float32)
     inputs: Any = x
@@ -101,10 +103,10 @@ def test_layers_that_are_only_written(case: LayerCase) -> None:
     close(onnx_outputs(to_onnx(model, vec), inputs), model.outputs(vec, x))
 
 
-@pytest.mark.parametrize("case", [c for c in LAYERS if not speaks_onnx(c)], ids=lambda case: case.id)
-def test_layers_that_onnx_has_no_words_for_are_refused(case: LayerCase) -> None:
+@pytest.mark.parametrize("case", [c for c in LAYERS if not is_exportable(c)], ids=lambda case: case.id)
+def test_unsupported_layers_are_rejected(case: LayerCase) -> None:
     model = Model(case.layer, AnyLoss(), case.in_shape)
-    reason = "no word for steps that do not count" if type(case.layer) in WALKERS else "has no operator"
+    reason = "masked time steps are not supported" if type(case.layer) in WALKERS else "layer type is not supported"
     with pytest.raises(ValueError, match=f"^to_onnx: .*{reason}"):
         to_onnx(model, model.init(RNG))
 
@@ -125,22 +127,22 @@ def test_layers_that_onnx_has_no_words_for_are_refused(case: LayerCase) -> None:
         ("lenet5", (28, 28, 3), 2, Sequential),
     ],
 )
-def test_networks_of_the_zoo(name: str, in_shape: Shape, transposes: int, kind: type) -> None:
-    """At most one Transpose goes in, and one goes out unless the pixels are averaged."""
+def test_zoo_networks_round_trip_with_few_transposes(name: str, in_shape: Shape, transposes: int, kind: type) -> None:
+    """There is at most one Transpose at the input, and one at the output unless global pooling removes the need."""
     net = ZOO[name](in_shape, 10)
     x = RNG.standard_normal((2, *in_shape)).astype(np.float32)
-    written, read = check_both_ways(net, in_shape, x)
-    assert ops(written)["Transpose"] == transposes
+    written, read = check_round_trip(net, in_shape, x)
+    assert count_operators(written)["Transpose"] == transposes
     assert type(read.net) is kind
 
 
 @pytest.mark.parametrize("rows", [0, 1, 5])
-def test_any_number_of_rows(rows: int) -> None:
+def test_export_accepts_any_batch_size(rows: int) -> None:
     net = Sequential([Conv2D(3, 3), ReLU(), Flatten(), Dense(2)])
-    check_both_ways(net, (4, 5, 2), RNG.standard_normal((rows, 4, 5, 2)).astype(np.float32))
+    check_round_trip(net, (4, 5, 2), RNG.standard_normal((rows, 4, 5, 2)).astype(np.float32))
 
 
-def test_a_chain_comes_back_as_it_was() -> None:
+def test_sequential_round_trips_unchanged() -> None:
     net = Sequential([Dense(3), ReLU(), Dense(2, bias=False)])
     model, vec = Model(net, MSE(), (4,)), random_params(net, (4,))
     read = from_onnx(to_onnx(model, vec))
@@ -154,7 +156,7 @@ def test_float64_becomes_float32() -> None:
     assert np.array_equal(from_onnx(to_onnx(model, vec)).params, vec.astype(np.float32))
 
 
-def test_files_and_bytes(tmp_path: Path) -> None:
+def test_import_accepts_paths_and_bytes(tmp_path: Path) -> None:
     model = Model(Dense(2), MSE(), (3,))
     vec = random_params(model.net, (3,))
     written = to_onnx(model, vec)
@@ -165,7 +167,7 @@ def test_files_and_bytes(tmp_path: Path) -> None:
 
 @dataclass(frozen=True)
 class Doubled(Layer):
-    """A layer of one's own."""
+    """A custom layer."""
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return in_shape
@@ -177,20 +179,20 @@ class Doubled(Layer):
         return 2 * dy
 
 
-def test_layers_of_ones_own_are_refused() -> None:
+def test_custom_layers_are_rejected() -> None:
     model = Model(Sequential([Dense(2), Doubled()]), MSE(), (3,))
-    with pytest.raises(ValueError, match=r"^to_onnx: .*Doubled\(\) cannot be written: ONNX has no operator for it"):
+    with pytest.raises(ValueError, match=r"^to_onnx: .*Doubled\(\) cannot be exported: this layer type"):
         to_onnx(model, model.init(RNG))
 
 
-def test_without_onnx_the_remedy_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
-    library.cache_clear()
+def test_missing_onnx_package_gives_install_advice(monkeypatch: pytest.MonkeyPatch) -> None:
+    import_onnx.cache_clear()
     monkeypatch.setitem(sys.modules, "onnx", None)
     model = Model(Dense(1), MSE(), (1,))
     for act in (lambda: to_onnx(model, model.init(RNG)), lambda: from_onnx(b"")):
         with pytest.raises(ImportError, match=r"pip install 'sparkdl-train\[onnx\]'"):
             act()
-    library.cache_clear()
+    import_onnx.cache_clear()
 
 
 def conv_net(f: Foreign) -> str:
@@ -229,7 +231,7 @@ FOREIGN = {"conv_net": conv_net, "flattened": flattened, "channels_kept": channe
 
 @pytest.mark.parametrize("name", FOREIGN)
 @pytest.mark.parametrize("channels_last", [False, True])
-def test_models_with_channels_first(name: str, channels_last: bool) -> None:
+def test_channels_first_models_are_imported(name: str, channels_last: bool) -> None:
     if name == "means":
         f = Foreign((3, 2, 7))
         model = f.build(FOREIGN[name](f))
@@ -258,7 +260,7 @@ def test_with_channels_last_a_chain_needs_no_permute() -> None:
 @pytest.mark.parametrize(("op", "gates"), [("RNN", 1), ("LSTM", 4), ("GRU", 3)])
 @pytest.mark.parametrize("direction", ["forward", "bidirectional"])
 @pytest.mark.parametrize("all_steps", [False, True])
-def test_recurrent_operators(op: str, gates: int, direction: str, all_steps: bool) -> None:
+def test_recurrent_operators_match_onnx_runtime(op: str, gates: int, direction: str, all_steps: bool) -> None:
     f, h, ways = Foreign((5, 3)), 4, 1 + (direction == "bidirectional")
     options = {"linear_before_reset": 1} if op == "GRU" else {}
     inputs = [f.add("Transpose", "in", perm=[1, 0, 2])]
@@ -277,33 +279,33 @@ def test_recurrent_operators(op: str, gates: int, direction: str, all_steps: boo
     assert len(read.net.layers) == 1
 
 
-def test_open_sizes_are_given() -> None:
+def test_in_shape_resolves_dynamic_sizes() -> None:
     f = Foreign((3, "H", "W"))
     model = f.build(f.add("Conv", "in", f.weight(2, 3, 1, 1)))
-    with pytest.raises(ValueError, match=r"in leaves sizes open \(0 in \[3, 0, 0\]\). Give in_shape"):
+    with pytest.raises(ValueError, match=r"in has dynamic sizes \(0 in \[3, 0, 0\]\). Pass in_shape"):
         from_onnx(model)
     assert from_onnx(model, in_shape=(3, 4, 5)).in_shape == (3, 4, 5)
 
 
-def test_what_the_output_does_not_need_is_left_out() -> None:
+def test_unused_nodes_are_pruned() -> None:
     f = Foreign((4,))
     f.add("Tanh", "in")
     assert from_onnx(f.build(f.add("Relu", "in"))).net == Sequential([ReLU()])
 
 
-def test_several_uses_of_weights_are_written_once() -> None:
+def test_shared_weights_are_exported_once() -> None:
     net = Graph([Node("a", "input", Dense(3)), Node("b", "a", shares="a")], "b")
     model = Model(net, AnyLoss(), (3,))
     written = to_onnx(model, model.init(RNG))
-    assert ops(written)["Gemm"] == 2
+    assert count_operators(written)["Gemm"] == 2
     assert len(written.graph.initializer) == 2
 
 
-def test_one_tensor_read_in_two_orders() -> None:
-    """A Permute is not written; what it permutes must not be taken for what it was."""
+def test_tensor_can_be_read_in_two_axis_orders() -> None:
+    """Permute emits no node, so its input and output share a name but must not share a cached Transpose."""
     turned = Sequential([Permute((1, 0, 2)), Conv2D(2, 3), Permute((1, 0, 2))])
     net = Concat([Conv2D(2, 3), turned, Sequential([Permute((1, 0, 2)), Permute((1, 0, 2))])])
-    check_both_ways(net, (4, 5, 3), RNG.standard_normal((2, 4, 5, 3)).astype(np.float32))
+    check_round_trip(net, (4, 5, 3), RNG.standard_normal((2, 4, 5, 3)).astype(np.float32))
 
 
 def test_one_permute_serves_all_branches() -> None:
@@ -314,7 +316,7 @@ def test_one_permute_serves_all_branches() -> None:
     assert sum(isinstance(node.layer, Permute) for node in net.nodes) == 2  # in and out
 
 
-def test_pooling_with_more_padding_than_layers_take() -> None:
+def test_pooling_with_wide_padding_is_imported() -> None:
     for pads, in_shape in (([0, 0, 2, 2], (1, 5, 5)), ([0, 0, 3, 3], (1, 9, 9))):
         f = Foreign(in_shape)
         size = 3 if pads[2] == 2 else 5
@@ -323,7 +325,7 @@ def test_pooling_with_more_padding_than_layers_take() -> None:
         close(outputs(from_onnx(model), x), onnx_outputs(model, x))
 
 
-def test_stacked_layers_come_back_one_by_one() -> None:
+def test_stacked_recurrent_layers_are_imported_separately() -> None:
     net = LSTM(3, layers=2)
-    _, read = check_both_ways(net, (4, 2), RNG.standard_normal((2, 4, 2)).astype(np.float32))
+    _, read = check_round_trip(net, (4, 2), RNG.standard_normal((2, 4, 2)).astype(np.float32))
     assert read.net == Sequential([LSTM(3, return_sequences=True), LSTM(3)])

@@ -1,20 +1,23 @@
-"""Saving and loading estimators and their models as Spark ML does: a folder with `metadata`, here written whole or not.
+"""Save and load stages in Spark ML's folder layout. A folder appears only when it is complete.
 
-A model's folder also has `model`, what `TrainedModel.save` writes; an estimator's has `initialModel` where it starts
-from a model that lies nowhere else.
+Besides `metadata`, a fitted model has a `model` subfolder in the format of `TrainedModel.save`. An estimator has an
+`initialModel` subfolder if that param holds an in-memory model.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import posixpath
 from typing import Any, Generic, TypeVar
 
 from pyspark.ml.param import Params
 from pyspark.ml.util import DefaultParamsReader, DefaultParamsWriter, MLReader, MLWriter
 
+from sparkdl._compat import check_format_version
 from sparkdl.api import TrainedModel, load
 from sparkdl.backends.spark.hadoop_fs import files_for
+from sparkdl.data.spark.session import is_connect
 from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.ml.summary import TrainingSummary
 from sparkdl.storage.folders import publish_folder
@@ -24,22 +27,25 @@ __all__ = ["StageReader", "StageWriter"]
 
 S = TypeVar("S", bound=Params)
 
-FOUND = ("trials", "bestSettings")  # attributes of a search's model, and keys of the metadata
-TRAINED, INITIAL, SUMMARY = "model", "initialModel", "summary"  # folders, and a key of the metadata
+FORMAT_VERSION = 2  # version 2 added the indexByLabel param
+SEARCH_RESULTS = ("trials", "bestSettings")  # attributes of a search model that are stored in the metadata
+TRAINED, INITIAL, SUMMARY = "model", "initialModel", "summary"  # two subfolders and a metadata key
 
 
 class StageWriter(MLWriter):
-    """Writes an estimator or a model."""
+    """MLWriter for sparkdl's estimators and models."""
 
     def __init__(self, stage: Any) -> None:
         super().__init__()
         self._stage = stage
 
-    def save(self, path: str) -> None:
-        """Write the folder, on any file system that Spark reaches; an older one gives way only to a complete new one.
+    def save(self, path: str | os.PathLike[str]) -> None:
+        """Save the stage. An existing folder is replaced only after the new one is complete.
 
-        Errors: ConfigError where the path exists and `overwrite` was not called, and for a param that cannot be saved.
+        Raises:
+            ConfigError: If the path exists and `overwrite()` was not called, or a param cannot be serialized.
         """
+        path = os.fspath(path)
         files, contents = files_for(path, self.sparkSession), self.contents()
         try:
             publish_folder(files, path, contents, self.shouldOverwrite)
@@ -49,10 +55,10 @@ class StageWriter(MLWriter):
             ) from e
 
     def contents(self) -> dict[str, bytes]:
-        """The files by their names in the folder, those of stages within this one among them. Errors: ConfigError."""
+        """Serialize the stage and its nested stages to a dict from relative path to bytes."""
         stage, contents = self._stage, dict[str, bytes]()
         trained, summary = getattr(stage, "trained", None), getattr(stage, "summary", None)
-        values, initial = self._values(trained is not None)
+        values, initial = self._serialize_params(trained is not None)
         for folder, model in ((TRAINED, trained), (INITIAL, initial)):
             if model is not None:
                 contents |= {f"{folder}/{name}": data for name, data in model.files().items()}
@@ -60,15 +66,16 @@ class StageWriter(MLWriter):
             if (inner := getattr(stage, folder)) is not None:
                 writer = StageWriter(inner).session(self.sparkSession)
                 contents |= {f"{folder}/{name}": data for name, data in writer.contents().items()}
-        extra = {} if summary is None else {SUMMARY: {"seconds": summary.seconds, "stopReason": summary.stopReason}}
-        extra |= {name: jsonable(getattr(stage, name)) for name in FOUND if hasattr(stage, name)}
-        metadata = DefaultParamsWriter._get_metadata_to_save(stage, self.sparkSession, extra or None, values)
+        extra: dict[str, Any] = {"format_version": FORMAT_VERSION}
+        extra |= {} if summary is None else {SUMMARY: {"seconds": summary.seconds, "stopReason": summary.stopReason}}
+        extra |= {name: jsonable(getattr(stage, name)) for name in SEARCH_RESULTS if hasattr(stage, name)}
+        metadata = DefaultParamsWriter._get_metadata_to_save(stage, _get_context(self.sparkSession), extra, values)
         return contents | {"metadata/part-00000": metadata.encode() + b"\n"}
 
-    def _values(self, trained: bool) -> tuple[dict[str, Any], TrainedModel | None]:
-        """The params that were set, as JSON has them, and a model among them.
+    def _serialize_params(self, trained: bool) -> tuple[dict[str, Any], TrainedModel | None]:
+        """Return the explicitly set params as JSON values, and `initialModel` if it is held in memory.
 
-        A trained model does without what only this session knows of its making.
+        A param that cannot be serialized is an error for an estimator. A fitted model does not need it and drops it.
         """
         values, initial = dict[str, Any](), None
         for param, value in self._stage._paramMap.items():
@@ -80,8 +87,8 @@ class StageWriter(MLWriter):
             except TypeError as e:
                 if not trained:
                     raise ConfigError(
-                        f"{param.name} holds {value!r}, which only this session knows, so that it cannot be saved. "
-                        f"Clear the param before: stage.clear(stage.{param.name})."
+                        f"{param.name} holds {value!r}, which cannot be saved as JSON. "
+                        f"Clear the param first: stage.clear(stage.{param.name})."
                     ) from e
             else:
                 values[param.name] = value
@@ -89,18 +96,21 @@ class StageWriter(MLWriter):
 
 
 class StageReader(MLReader[Any], Generic[S]):
-    """Reads what `StageWriter` wrote."""
+    """MLReader for sparkdl's estimators and models."""
 
     def __init__(self, cls: type[S]) -> None:
         super().__init__()
         self._cls = cls
 
-    def load(self, path: str) -> S:
-        """The stage at path. Layers and losses of your own must have been defined or imported before.
+    def load(self, path: str | os.PathLike[str]) -> S:
+        """Load a stage. Import any custom layers and losses first.
 
-        Errors: ModelFormatError where another kind of stage lies there, or the model cannot be read.
+        Raises:
+            ModelFormatError: If the folder holds another class of stage, is corrupt or has a newer format.
         """
-        metadata = DefaultParamsReader.loadMetadata(path, self.sparkSession)
+        path, context = os.fspath(path), _get_context(self.sparkSession)
+        metadata = DefaultParamsReader.loadMetadata(path, context)
+        version = check_format_version(metadata, FORMAT_VERSION, path)
         name = f"{self._cls.__module__}.{self._cls.__name__}"
         if metadata["class"] != name:
             raise ModelFormatError(f"{path} holds a {metadata['class']}, not a {name}. Load it with that class.")
@@ -110,13 +120,20 @@ class StageReader(MLReader[Any], Generic[S]):
         if SUMMARY in metadata:
             stage.trained = load(posixpath.join(path, TRAINED))
             stage.summary = TrainingSummary(stage.trained.history, **metadata[SUMMARY])
+            if version < 2 and stage.hasParam("indexByLabel"):  # existing consumers rely on the vector positions
+                stage.setIndexByLabel(False)
         elif files_for(path, self.sparkSession).exists(posixpath.join(path, INITIAL)):
             stage._set(**{INITIAL: load(posixpath.join(path, INITIAL))})
         for folder in stage.nested:
             if files_for(path, self.sparkSession).exists(posixpath.join(path, folder)):
-                inner: Any = DefaultParamsReader.loadParamsInstance(posixpath.join(path, folder), self.sparkSession)
+                inner: Any = DefaultParamsReader.loadParamsInstance(posixpath.join(path, folder), context)
                 setattr(stage, folder, inner)
-        for name in FOUND:
+        for name in SEARCH_RESULTS:
             if name in metadata:
                 setattr(stage, name, metadata[name])
         return stage  # type: ignore[no-any-return]
+
+
+def _get_context(spark: Any) -> Any:
+    """Return the argument for Spark ML's metadata functions, which accept a session only from Spark 4 on."""
+    return spark if is_connect(spark) else spark.sparkContext

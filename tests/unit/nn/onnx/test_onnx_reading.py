@@ -1,4 +1,4 @@
-"""What `from_onnx` makes of operators, their versions, constants and sizes, against onnxruntime; what it refuses."""
+"""`from_onnx` compared with ONNX Runtime across operators and opsets, and its errors for unsupported models."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SEQUENCE, IMAGE, VECTOR = (3, 4), (3, 6, 6), (4,)
 
 
 def single(op: str, *inputs: Any, **options: Any) -> Build:
-    """A model of one operator; an input is "in" or a constant."""
+    """Build a one-operator model. Each input is "in" or a constant."""
     return lambda f: f.add(op, *(i if isinstance(i, str) else f.constant(i) for i in inputs), **options)
 
 
@@ -127,7 +127,7 @@ VERSIONS: dict[str, tuple[int, Any, Build]] = {
 
 
 @pytest.mark.parametrize("name", VERSIONS)
-def test_operators_mean_what_their_version_says(name: str) -> None:
+def test_operators_follow_their_opset_semantics(name: str) -> None:
     check(*VERSIONS[name])
 
 
@@ -137,8 +137,8 @@ def test_resizing_is_not_learned(name: str) -> None:
     assert Layout(got.net.specs(got.in_shape)).num_trainable == 0
 
 
-def between(first: str, second: str) -> Build:
-    """(N, 3, 1) against (N, 1, 4)."""
+def build_broadcast(first: str, second: str) -> Build:
+    """Build a model that broadcasts (N, 3, 1) against (N, 1, 4)."""
     return lambda f: f.add(
         first,
         f.add("ReduceMean", "in", axes=[2]),
@@ -147,21 +147,21 @@ def between(first: str, second: str) -> Build:
 
 
 def scores(f: Foreign) -> str:
-    """Softmax of x x^T behind a mask that lets no step see later ones."""
+    """Build softmax(x x^T) with a causal mask."""
     mask = f.constant(np.triu(np.full((3, 3), -np.inf, np.float32), 1))
     products = f.add("MatMul", "in", f.add("Transpose", "in", perm=[0, 2, 1]))
     return f.add("MatMul", f.add("Softmax", f.add("Add", products, mask), axis=-1), "in")
 
 
 def with_token(f: Foreign) -> str:
-    """One learned step before the others, copied for as many rows as there are."""
+    """Prepend a learned class token, expanded to the batch size."""
     rows = f.add("Shape", "in", start=0, end=1)
     sizes = f.add("Concat", rows, f.constant([1, 4]), axis=0)
     return f.add("Concat", f.add("Expand", f.weight(1, 1, 4), sizes), "in", axis=1)
 
 
-def normalised(f: Foreign) -> str:
-    """A layer normalisation in single steps, as before version 17."""
+def build_layer_norm(f: Foreign) -> str:
+    """Build layer normalization from primitive operators, as before opset 17."""
     centred = f.add("Sub", "in", f.add("ReduceMean", "in", axes=[-1]))
     variance = f.add("ReduceMean", f.add("Pow", centred, f.constant(np.float32(2))), axes=[-1])
     deviation = f.add("Sqrt", f.add("Add", variance, f.constant(np.float32(1e-5))))
@@ -169,7 +169,7 @@ def normalised(f: Foreign) -> str:
 
 
 def heads(f: Foreign) -> str:
-    """Rows and heads on one axis, as PyTorch's attention has them."""
+    """Merge the batch and head axes, as PyTorch's attention does."""
     x = f.add("Transpose", "in", perm=[1, 0, 2])
     n = f.add("Mul", f.add("Gather", f.add("Shape", "in"), f.constant(0)), f.constant(2))
     sizes = f.add("Concat", f.constant([3]), f.add("Unsqueeze", n, f.constant([0])), f.constant([2]), axis=0)
@@ -195,8 +195,8 @@ FORMS: dict[str, tuple[Any, Build]] = {
     "channels": (IMAGE, single("Mul", "in", floats(3, 1, 1))),
     "prelu": (IMAGE, single("PRelu", "in", floats(3, 1, 1))),
     "prelu-pixels": (IMAGE, single("PRelu", "in", floats(3, 1, 6))),
-    "both-ways": (SEQUENCE, between("Add", "Neg")),
-    "over-both-ways": (SEQUENCE, between("Div", "Exp")),
+    "both-ways": (SEQUENCE, build_broadcast("Add", "Neg")),
+    "over-both-ways": (SEQUENCE, build_broadcast("Div", "Exp")),
     "product-left": (SEQUENCE, single("MatMul", floats(5, 3), "in")),
     "product-vector": (SEQUENCE, single("MatMul", "in", floats(4))),
     "product-stack": (IMAGE, single("MatMul", "in", floats(3, 6, 2))),
@@ -209,7 +209,7 @@ FORMS: dict[str, tuple[Any, Build]] = {
     "concat-steps": (SEQUENCE, lambda f: f.add("Concat", "in", f.add("Relu", "in"), axis=1)),
     "scores": (SEQUENCE, scores),
     "token": (SEQUENCE, with_token),
-    "normalised": (SEQUENCE, normalised),
+    "normalised": (SEQUENCE, build_layer_norm),
     "heads": (SEQUENCE, heads),
     "softplus-above": (VECTOR, softplus),
     "largest": (SEQUENCE, lambda f: f.add("Max", "in", f.add("Neg", "in"), f.weight(4))),
@@ -229,11 +229,11 @@ FORMS: dict[str, tuple[Any, Build]] = {
 
 
 @pytest.mark.parametrize("name", FORMS)
-def test_arithmetic_between_layers(name: str) -> None:
+def test_tensor_arithmetic_matches_onnx_runtime(name: str) -> None:
     check(17, *FORMS[name])
 
 
-def test_what_others_write_as_several_operators_is_one_layer() -> None:
+def test_expanded_activations_are_fused() -> None:
     def gelu(f: Foreign) -> str:
         error = f.add("Erf", f.add("Div", "in", f.constant(np.float32(math.sqrt(2)))))
         product = f.add("Mul", "in", f.add("Add", error, f.constant(np.float32(1))))
@@ -243,7 +243,7 @@ def test_what_others_write_as_several_operators_is_one_layer() -> None:
     assert check(17, VECTOR, lambda f: f.add("Mul", f.add("Sigmoid", "in"), "in")).net == Sequential([SiLU()])
 
 
-def test_the_last_step_of_a_recurrent_layer() -> None:
+def test_last_step_slice_is_fused_into_the_recurrent_layer() -> None:
     def last(f: Foreign) -> str:
         x = f.add("Transpose", "in", perm=[1, 0, 2])
         y = f.add("LSTM", x, f.weight(1, 8, 3), f.weight(1, 8, 2), hidden_size=2)
@@ -254,7 +254,7 @@ def test_the_last_step_of_a_recurrent_layer() -> None:
 
 
 @pytest.mark.parametrize("rows", [1, 2])
-def test_models_for_a_fixed_number_of_rows_take_any(rows: int) -> None:
+def test_fixed_batch_models_accept_any_batch_size(rows: int) -> None:
     f = Foreign((3, 4, 4))
     y = f.add("Conv", "in", f.weight(2, 3, 3, 3))
     y = f.add("Gemm", f.add("Reshape", y, f.constant([rows, 8])), f.weight(8, 6))
@@ -270,7 +270,7 @@ def onnx_inputs_of(model: Any, rows: int) -> Array:
     return RNG.standard_normal((rows, *dims)).astype(np.float32)
 
 
-def test_rows_on_another_axis_and_none() -> None:
+def test_batch_axis_can_be_second_or_absent() -> None:
     f = Foreign(("N", 4))
     model = f.build(f.add("MatMul", f.add("Softmax", "in", axis=0), f.weight(4, 2)))
     model.graph.input[0].type.tensor_type.shape.dim[0].dim_value = 3
@@ -280,7 +280,7 @@ def test_rows_on_another_axis_and_none() -> None:
     close(outputs(from_onnx(model, in_shape=(3, 5, 4), rows=None), x[None])[0], expected)
 
 
-def test_several_inputs_and_outputs_lie_side_by_side() -> None:
+def test_multiple_inputs_and_outputs_are_concatenated() -> None:
     f = Foreign((4,))
     mean = f.add("ReduceMean", "more", axes=[1], keepdims=0)
     model = f.build(f.add("Add", "in", mean), f.add("Relu", "more"))
@@ -294,11 +294,11 @@ def test_several_inputs_and_outputs_lie_side_by_side() -> None:
     close(y, np.concatenate([a + b.mean(axis=1), np.maximum(b, 0).reshape(3, 8)], axis=1))
 
 
-def test_what_depends_on_the_number_of_rows_is_refused() -> None:
+def test_dependence_on_batch_size_is_rejected() -> None:
     f = Foreign(VECTOR)
     rows = f.add("Cast", f.add("Gather", f.add("Shape", "in"), f.constant(0)), to=TensorProto.FLOAT)
     model = f.build(f.add("Div", "in", rows))
-    with pytest.raises(ValueError, match=r"^from_onnx: the model computes with the number of rows"):
+    with pytest.raises(ValueError, match=r"^from_onnx: the model's output depends on the batch size"):
         from_onnx(model)
 
 
@@ -318,44 +318,48 @@ def test_weights_are_trained_and_masks_are_not() -> None:
 
 
 REFUSED: list[tuple[Any, Build, str]] = [
-    (VECTOR, single("Erf", "in", "in"), r"^from_onnx: Erf \(t0_0\) cannot be read: its inputs \(7, 4\) or attributes"),
-    (VECTOR, single("Hardmax", "in"), r"Hardmax .* it has no counterpart here\. Known: Abs, "),
-    (VECTOR, single("Dropout", "in", np.float32(0.3), np.array(True)), "it is in training mode.* Export the model for"),
-    (VECTOR, single("Softmax", "in", axis=0), r"it would mix the samples of a batch.* works along the rows, axis 0"),
-    (VECTOR, single("Concat", "in", "in", axis=0), "works along the rows, axis 0"),
-    (VECTOR, single("ReduceSum", "in", np.array([0])), "It reduces the rows, axis 0"),
-    (VECTOR, single("Reshape", "in", np.array([2, -1])), "Rows would not stay together"),
-    (VECTOR, single("Slice", "in", np.array([1]), np.array([3]), np.array([0])), "It takes some of the rows"),
-    (VECTOR, single("Add", "in", floats(7, 4)), "A constant differs from row to row"),
+    (
+        VECTOR,
+        single("Erf", "in", "in"),
+        r"^from_onnx: Erf \(t0_0\) cannot be read: the input shapes \(7, 4\) or attributes",
+    ),
+    (VECTOR, single("Hardmax", "in"), r"Hardmax .* not supported\. Supported operators: Abs, "),
+    (VECTOR, single("Dropout", "in", np.float32(0.3), np.array(True)), "training mode is not supported"),
+    (VECTOR, single("Softmax", "in", axis=0), r"computed independently.* along the batch axis 0"),
+    (VECTOR, single("Concat", "in", "in", axis=0), "operates along the batch axis 0"),
+    (VECTOR, single("ReduceSum", "in", np.array([0])), "reduces the batch axis 0"),
+    (VECTOR, single("Reshape", "in", np.array([2, -1])), "moves values between samples"),
+    (VECTOR, single("Slice", "in", np.array([1]), np.array([3]), np.array([0])), "slices the batch axis"),
+    (VECTOR, single("Add", "in", floats(7, 4)), "a constant varies along the batch axis"),
     (VECTOR, single("Gemm", "in", floats(5, 3)), r"^from_onnx: Gemm \(t0_0\) cannot be read: .*\(5, 3\)"),
-    (VECTOR, single("Gemm", "in", floats(4, 3), floats(7)), "its input 2 has 7 entries; it must have 3"),
+    (VECTOR, single("Gemm", "in", floats(4, 3), floats(7)), "the bias must have 1 or 3 elements; got 7"),
     (
         VECTOR,
         single("Squeeze", "in", np.array([1])),
-        r"Squeeze .*its inputs \(7, 4\), \(1,\) .* must be 1 instead of 4",
+        r"Squeeze .*the input shapes \(7, 4\), \(1,\) .* must be 1 instead of 4",
     ),
-    (VECTOR, single("Gather", "in", np.array(9), axis=1), "it takes entries 9 to 9 of axis 1, which has 4"),
-    (VECTOR, single("Pow", "in", floats(4)), r"its exponent is a constant \(4,\); known is one number"),
-    (VECTOR, single("Cast", "in", to=TensorProto.INT8), "it rounds FLOAT to INT8; known are FLOAT, DOUBLE,"),
-    (IMAGE, single("Conv", "in", floats(2, 4, 3, 3)), r"W is \(3, 3, 4, 2\); it must be \(3, 3, 3, 2\)"),
-    (IMAGE, single("MaxPool", "in", kernel_shape=[2, 2], outputs=2, which=1), "its output 1 is used, which has no"),
-    (IMAGE, single("MaxPool", "in", kernel_shape=[2, 2], pads=[2, 2, 2, 2]), "of which some would see nothing else"),
+    (VECTOR, single("Gather", "in", np.array(9), axis=1), "indices 9 to 9 are out of range for axis 1 of length 4"),
+    (VECTOR, single("Pow", "in", floats(4)), r"must be a scalar; got shape \(4,\)"),
+    (VECTOR, single("Cast", "in", to=TensorProto.INT8), "cannot cast FLOAT to INT8; supported targets: FLOAT, DOUBLE,"),
+    (IMAGE, single("Conv", "in", floats(2, 4, 3, 3)), r"W must have shape \(3, 3, 3, 2\).* got \(3, 3, 4, 2\)"),
+    (IMAGE, single("MaxPool", "in", kernel_shape=[2, 2], outputs=2, which=1), "output 1, which is not supported"),
+    (IMAGE, single("MaxPool", "in", kernel_shape=[2, 2], pads=[2, 2, 2, 2]), "smaller than the pooling window"),
     (IMAGE, single("AveragePool", "in", kernel_shape=[2, 2], zzz=3), "Unrecognized attribute: zzz"),
     (
         (3, 4, 4, 4, 4),
         single("Conv", "in", floats(2, 3, 1, 1, 1, 1)),
-        "it works along 4 axes besides rows and channels",
+        "1 to 3 spatial axes; got 4",
     ),
     (
         IMAGE,
         single("BatchNormalization", "in", *np.ones((4, 3), np.float32), training_mode=1, outputs=3),
-        "its attribute training_mode = 1 is not known here",
+        "attribute training_mode = 1 is not supported",
     ),
 ]
 
 
 @pytest.mark.parametrize(("in_shape", "build", "message"), REFUSED)
-def test_refusals_name_the_operator_and_what_was_found(in_shape: Any, build: Build, message: str) -> None:
+def test_errors_name_the_operator_and_the_cause(in_shape: Any, build: Build, message: str) -> None:
     f = Foreign(in_shape)
     with pytest.raises(ValueError, match=message):
         from_onnx(f.build(build(f)))
@@ -364,14 +368,14 @@ def test_refusals_name_the_operator_and_what_was_found(in_shape: Any, build: Bui
 @pytest.mark.parametrize(
     ("options", "extra", "message"),
     [
-        ({}, [np.array([5, 4], np.int32)], "sequences have lengths of their own; known is that all 5 steps count"),
-        ({}, ["", np.ones((1, 7, 2), np.float32)], "its input 5 is not zero; states here begin with zeros"),
-        ({"activations": ["Relu", "Tanh", "Tanh"]}, [], "its activations are Relu, Tanh, Tanh; known are Sigmoid,"),
-        ({"clip": 3.0}, [], r"its attribute clip = 3\.0 is not known here"),
-        ({}, ["", "", "", np.ones((1, 6), np.float32)], r"its input 7 \(P\) is not known here"),
+        ({}, [np.array([5, 4], np.int32)], "lengths are not supported; all must be 5"),
+        ({}, ["", np.ones((1, 7, 2), np.float32)], r"initial state \(input 5\) must be zero"),
+        ({"activations": ["Relu", "Tanh", "Tanh"]}, [], "must be Sigmoid, Tanh, Tanh; got Relu,"),
+        ({"clip": 3.0}, [], r"attribute clip = 3\.0 is not supported"),
+        ({}, ["", "", "", np.ones((1, 6), np.float32)], r"input 7 \(P\) is not supported"),
     ],
 )
-def test_recurrent_forms_that_are_refused(options: Any, extra: list[Any], message: str) -> None:
+def test_unsupported_recurrent_options_are_rejected(options: Any, extra: list[Any], message: str) -> None:
     f = Foreign((5, 3))
     inputs = [f.add("Transpose", "in", perm=[1, 0, 2]), f.weight(1, 8, 3), f.weight(1, 8, 2), f.weight(1, 16)]
     more = [a if isinstance(a, str) else f.constant(a) for a in extra]
@@ -380,7 +384,7 @@ def test_recurrent_forms_that_are_refused(options: Any, extra: list[Any], messag
         from_onnx(f.build(y))
 
 
-def lying(dims: list[int]) -> Any:
+def make_truncated_tensor(dims: list[int]) -> Any:
     tensor = TensorProto(name="w", data_type=TensorProto.FLOAT, raw_data=b"abcd")
     tensor.dims.extend(dims)
     return tensor
@@ -396,30 +400,33 @@ def model_of(*nodes: Any, weights: Any = (), in_shape: Any = ("N", 4), opset: in
 node = helper.make_node
 RELU = node("Relu", ["x"], ["y"])
 HOSTILE: dict[str, tuple[Any, str]] = {
-    "truncated": (model_of(RELU).SerializeToString()[:-5], "this is no ONNX model, or not a whole one"),
-    "empty": (b"", "0 bytes: this is no ONNX model, or not a whole one: it has no output"),
+    "truncated": (model_of(RELU).SerializeToString()[:-5], "not a valid ONNX model"),
+    "empty": (b"", "0 bytes: not a valid ONNX model: it has no output"),
     "circle": (
         model_of(node("Add", ["x", "b"], ["a"]), node("Relu", ["a"], ["b"]), node("Relu", ["b"], ["y"])),
-        r"Add \(a\) cannot be read: no node before it gives 'b': nodes form a cycle",
+        r"Add \(a\) cannot be read: no earlier node produces the input 'b'",
     ),
-    "no-such-output": (model_of(node("Relu", ["x"], ["z"])), "the output 'y' cannot be read: no node gives it"),
-    "weight": (model_of(RELU, weights=[lying([10**6, 10**6])]), r"the weight 'w' \(1000000, 1000000\) is damaged"),
+    "no-such-output": (model_of(node("Relu", ["x"], ["z"])), "the output 'y' cannot be read: no node produces"),
+    "weight": (
+        model_of(RELU, weights=[make_truncated_tensor([10**6, 10**6])]),
+        r"the weight 'w' \(1000000, 1000000\) is damaged",
+    ),
     "constant": (
         model_of(node("ConstantOfShape", ["s"], ["c"]), node("Add", ["x", "c"], ["y"]), weights=[("s", [10**6] * 2)]),
-        r"ConstantOfShape \(c\) cannot be read: constants computed so far take 1000000000000 entries",
+        r"ConstantOfShape \(c\) cannot be read: constant folding needs 1000000000000 elements",
     ),
     "tile": (
         model_of(node("Tile", ["x", "s"], ["y"]), weights=[("s", [1, 10**10])]),
-        "has 40000000000 entries a sample",
+        "has 40000000000 elements per sample",
     ),
     "resize": (
         model_of(node("Resize", ["x", "", "s"], ["y"], mode="linear"), weights=[("s", np.array([1, 1e7], np.float32))]),
-        "it resizes 4 pixels to 40000000; known are matrices",
+        "resizing 4 pixels to 40000000 exceeds the limit",
     ),
-    "input": (model_of(RELU, in_shape=("N", 10**10)), "x has 10000000000 entries a sample"),
-    "nodes": (model_of(*[RELU] * 20_001), "the model has 20001 nodes; at most 20000 are read"),
-    "domain": (model_of(node("Relu", ["x"], ["y"], domain="mine")), "operators of the domain 'mine' are not known"),
-    "version": (model_of(RELU, opset=9999), "the model is of version 9999; the package onnx here knows"),
+    "input": (model_of(RELU, in_shape=("N", 10**10)), "x has 10000000000 elements per sample"),
+    "nodes": (model_of(*[RELU] * 20_001), "the model has 20001 nodes; the limit is 20000"),
+    "domain": (model_of(node("Relu", ["x"], ["y"], domain="mine")), "operators of the domain 'mine' are not supported"),
+    "version": (model_of(RELU, opset=9999), "the model uses opset 9999; the installed onnx supports"),
 }
 
 
@@ -430,24 +437,24 @@ def test_hostile_files_give_one_clear_error(name: str) -> None:
         from_onnx(source)
 
 
-def test_open_sizes_and_missing_rows() -> None:
+def test_dynamic_sizes_and_missing_batch_axis_are_reported() -> None:
     f = Foreign((3, "H", "W"))
     model = f.build(f.add("Conv", "in", f.weight(2, 3, 1, 1)))
-    with pytest.raises(ValueError, match=r"in leaves sizes open \(0 in \[3, 0, 0\]\). Give in_shape"):
+    with pytest.raises(ValueError, match=r"in has dynamic sizes \(0 in \[3, 0, 0\]\). Pass in_shape"):
         from_onnx(model)
     assert from_onnx(model, in_shape=(3, 4, 5)).in_shape == (3, 4, 5)
-    with pytest.raises(ValueError, match=r"x \(0, 4\) has no axis 2 of rows\. If it is a sample: rows=None"):
+    with pytest.raises(ValueError, match=r"x \(0, 4\) has no batch axis 2\. For unbatched input, pass rows=None"):
         from_onnx(model_of(RELU), rows=2)
 
 
-def test_public_cases_are_right_or_refused() -> None:
-    """Those of pooling, which take seconds to make, are run by bench/onnx_models.py."""
+def test_onnx_conformance_cases_pass_or_are_rejected() -> None:
+    """The pooling cases take seconds to generate and run in bench/onnx_models.py instead."""
     cases = claimed(without=("averagepool", "maxpool"))
     passed = [case for case in cases if not refusals(case)]
     assert len(passed) >= 400, f"{len(passed)} of {len(cases)}"
 
 
-def test_attention_that_was_written_here_comes_back() -> None:
+def test_exported_attention_round_trips() -> None:
     net = Sequential([MultiHeadAttention(2, causal=True)])
     model = Model(net, MSE(), (3, 4))
     params = model.init(RNG)

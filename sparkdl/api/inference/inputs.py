@@ -1,0 +1,55 @@
+"""Convert the inputs that `TrainedModel.predict` accepts to Arrow batches or a numeric array."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+import numpy as np
+import pyarrow as pa
+
+from sparkdl._typing import Array
+from sparkdl.api.sources import is_spark_frame, read_rows
+from sparkdl.data import DataInfo
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.inputs import Inputs
+
+if TYPE_CHECKING:
+    import pandas as pd
+    from pyspark.sql import DataFrame
+
+    LocalData: TypeAlias = pa.Table | pd.DataFrame | str | os.PathLike[str]
+    Dataset: TypeAlias = LocalData | DataFrame
+    Features: TypeAlias = LocalData | Array | Mapping[str, Any] | Sequence[Any]
+
+__all__ = ["read_features"]
+
+
+def read_features(x: Features, info: DataInfo) -> Array | Iterator[pa.RecordBatch]:
+    """Return named columns as Arrow batches, and unnamed samples as an array."""
+    if is_spark_frame(x):
+        raise ConfigError("predict runs in this process and cannot read a Spark DataFrame. Call transform(df) instead.")
+    if isinstance(x, Mapping) or (isinstance(x, list | tuple) and x and isinstance(x[0], Mapping)):
+        return read_rows(_to_pandas(x), info)
+    if not isinstance(x, np.ndarray | list | tuple):
+        return read_rows(x, info)
+    try:
+        array = np.asarray(x)
+        needs_names = isinstance(info.shape, Inputs) and not info.spec.entries  # the scorer lists the required columns
+        return array if needs_names or array.dtype.kind in "biuf" else array.astype(np.float64)
+    except (TypeError, ValueError) as e:
+        raise DataError(f"An array of samples must contain numbers, in rows of equal length: {e}") from e
+
+
+def _to_pandas(rows: Any) -> pd.DataFrame:
+    """Convert a list of dicts, a dict of columns, or a dict that holds one row."""
+    import pandas as pd
+
+    if isinstance(rows, Mapping):
+        single = any(map(pd.api.types.is_scalar, rows.values()))
+        rows = [rows] if single else {name: list(values) for name, values in rows.items()}
+    try:
+        return pd.DataFrame(rows, dtype=object)  # object, because pandas would turn integers with nulls into floats
+    except ValueError as e:
+        raise DataError(f"A dict of columns must have the same number of values in each column: {e}") from e

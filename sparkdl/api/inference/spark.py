@@ -1,0 +1,175 @@
+"""Run a `Scorer` on the executors to add prediction columns to a Spark DataFrame."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import pyarrow as pa
+from pyspark.sql import Column, DataFrame, SparkSession
+from pyspark.sql import functions as F
+from pyspark.sql import types as T
+
+from sparkdl.api.inference.arrow_function import create_udf, has_arrow_udf
+from sparkdl.api.inference.scoring import Scorer
+from sparkdl.backends.spark.broadcast import SharedValue, share_once
+from sparkdl.data import DataInfo
+from sparkdl.data.schema import check_columns
+from sparkdl.data.spark.columns import Groups, grouped, named_column, restored
+from sparkdl.data.spark.materialize import freeze_modules, packing_of
+from sparkdl.data.spark.vector_metadata import check_attributes
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.nn import for_inference
+
+__all__ = ["count_unseen", "create_scoring_udf", "is_case_sensitive", "match_names", "select_inputs", "transform"]
+
+TEMPORARY_COLUMN = "__sparkdl"
+VECTOR = T.ArrayType(T.DoubleType(), False)  # the UDF returns arrays, which the JVM converts to vectors
+
+
+def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | None = None) -> DataFrame:
+    """Append the scorer's output columns. `renamed` maps column names from training to their names in `df`."""
+    normalize: Callable[[str], str] = str if is_case_sensitive(df.sparkSession) else str.lower
+    taken = set(map(normalize, df.columns))
+    outputs = {key: getattr(scorer.outputs, key) for key in scorer.schema.names}
+    for name in outputs.values():
+        if normalize(name) in taken:
+            raise DataError(f"Output column {name!r} already exists. Drop it, or choose another output column name.")
+        taken.add(normalize(name))
+    spec = scorer.data.scoring_spec
+    sources = _find_sources(df, spec.read_columns, renamed)
+    # Check the schema on the driver, where the error is easier to read than in a failed task.
+    scorer.data.checked(packing_of(select_inputs(df, scorer.data, spec.read_columns, renamed), spec))
+    if not outputs:
+        return df
+    arguments, to_batch = _plan_arguments(df, sources, scorer.data)
+    score = create_scoring_udf(df.sparkSession, scorer, to_batch)
+    # Spark pushes a filter on a plain column below it, which would run the model twice. It keeps such a filter above
+    # a generator, and still pushes filters on other columns down to the files.
+    struct = next(name for i in itertools.count() if (name := TEMPORARY_COLUMN + "_" * i) not in taken)
+    scored = df.select("*", F.explode_outer(F.array(score(*arguments))).alias(struct))
+    columns = []
+    for field in scorer.schema:
+        column = F.col(f"{struct}.{field.name}")
+        as_vector = field.dataType == VECTOR and not scorer.outputs.plain_types
+        columns.append((_to_vector(column) if as_vector else column).alias(outputs[field.name]))
+    return scored.select("*", *columns).drop(struct)
+
+
+def count_unseen(df: DataFrame, scorer: Scorer) -> tuple[list[int], int]:
+    """Count the rows with an unseen category in each of `scorer.vocabulary_slices`, and all rows."""
+    unseen = F.col(scorer.outputs.unseen)
+    sums = [F.count(F.when(F.array_contains(unseen, name), 1)) for name in scorer.vocabulary_slices]
+    *counts, rows = transform(df, scorer).agg(*sums, F.count("*")).collect()[0]
+    return counts, rows
+
+
+def is_case_sensitive(spark: SparkSession) -> bool:
+    """Return the session's `spark.sql.caseSensitive` setting."""
+    return str(spark.conf.get("spark.sql.caseSensitive")).lower() == "true"
+
+
+def match_names(columns: Sequence[str], wanted: Iterable[str], case_sensitive: bool) -> list[str]:
+    """Respell `columns` to match the names in `wanted` that differ only in case, unless `case_sensitive`."""
+    present = set(columns)
+    spellings = {} if case_sensitive else {name.lower(): name for name in wanted if name not in present}
+    return [spellings.get(column.lower(), column) for column in columns]
+
+
+def select_inputs(
+    df: DataFrame, info: DataInfo, names: Sequence[str], renamed: Mapping[str, str] | None = None
+) -> DataFrame:
+    """Return a DataFrame in which the columns `names` are spelled as in training, and check their ML attributes."""
+    sources = _find_sources(df, names, renamed)
+    if any(name != source for name, source in sources.items()):
+        df = df.select(*(named_column(source).alias(name) for name, source in sources.items()))
+    check_attributes(df, info, names)
+    return df
+
+
+def create_scoring_udf(
+    spark: SparkSession, scorer: Scorer, to_batch: Callable[..., pa.RecordBatch], output: str | None = None
+) -> Any:
+    """Broadcast the model and create a UDF that returns a struct of the scorer's columns, or only `output`.
+
+    `to_batch` converts the UDF's Arrow arguments to a batch of named feature columns.
+    """
+    model, params = for_inference(scorer.model, scorer.params)
+    shared, outputs = share_once(spark, Scorer(model, params, scorer.data)), scorer.outputs
+
+    def score(arguments: Iterator[tuple[pa.Array, ...]]) -> Iterator[pa.Array]:
+        batches = itertools.starmap(to_batch, arguments)
+        for scored in replace(_load_scorer(shared), outputs=outputs).score_batches(batches):
+            yield scored if output is None else scored.field(output)
+        freeze_modules()
+
+    return create_udf(score, scorer.schema if output is None else scorer.schema[output].dataType)
+
+
+def _find_sources(df: DataFrame, names: Sequence[str], renamed: Mapping[str, str] | None) -> dict[str, str]:
+    """Map each column name from training to the column of `df` that provides it."""
+    wanted = [(renamed or {}).get(name, name) for name in names]
+    respelled = match_names(df.columns, wanted, is_case_sensitive(df.sparkSession))
+    check_columns(wanted, respelled)
+    actual = dict(zip(respelled, df.columns, strict=True))
+    return {name: actual[source] for name, source in zip(names, wanted, strict=True)}
+
+
+def _plan_arguments(
+    df: DataFrame, sources: Mapping[str, str], info: DataInfo
+) -> tuple[list[Column], Callable[..., pa.RecordBatch]]:
+    """Return the UDF's argument columns and the function that rebuilds a feature batch from them.
+
+    pandas UDFs drop time zones and round 64-bit IDs when a batch has nulls, so these values are sent as strings.
+    """
+    as_text: dict[str, tuple[Column, list[pa.DataType]]] = {}
+    if not has_arrow_udf():
+        categorical = {part.name for part in getattr(info.shape, "parts", ()) if part.size}
+        for name, source in sources.items():
+            column, dtype = named_column(source), df.schema[source].dataType.simpleString()
+            if dtype == "timestamp":
+                zone = str(df.sparkSession.conf.get("spark.sql.session.timeZone"))
+                as_text[name] = F.unix_micros(column).cast("string"), [pa.int64(), pa.timestamp("us", zone)]
+            elif name in categorical and dtype == "bigint":
+                as_text[name] = column.cast("string"), [pa.int64()]
+            elif name in categorical and dtype == "array<bigint>":
+                as_text[name] = column.cast("array<string>"), [pa.list_(pa.int64())]
+    names = [name for name in sources if name not in as_text]
+    arguments, groups = grouped(df, [sources[name] for name in names])
+    casts: list[list[pa.DataType]] = [[] for _ in arguments]
+    for name, (column, types) in as_text.items():
+        groups += ((len(names),),)
+        names.append(name)
+        arguments.append(column)
+        casts.append(types)
+    return arguments, partial(_rebuild_batch, names, groups, casts)
+
+
+def _rebuild_batch(
+    names: Sequence[str], groups: Groups, casts: Sequence[Sequence[pa.DataType]], *arguments: pa.Array
+) -> pa.RecordBatch:
+    columns = list(arguments)
+    for i, types in enumerate(casts):
+        for dtype in types:
+            columns[i] = columns[i].cast(dtype)
+    return restored(pa.RecordBatch.from_arrays(columns, [f"c{i}" for i in range(len(columns))]), names, groups)
+
+
+def _load_scorer(shared: SharedValue[Scorer]) -> Scorer:
+    try:
+        return shared.value
+    except ModuleNotFoundError as e:
+        raise ConfigError(
+            f"The model uses a custom layer or loss from the module {e.name}, which this executor cannot import. "
+            f'Submit it with --py-files, or call spark.addArtifacts("{(e.name or "").partition(".")[0]}.py", '
+            "pyfile=True) first."
+        ) from None
+
+
+def _to_vector(column: Column) -> Column:
+    from pyspark.ml.functions import array_to_vector  # imports pandas and SciPy, which costs each worker a second
+
+    return F.when(column.isNotNull(), array_to_vector(column))

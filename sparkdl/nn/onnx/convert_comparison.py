@@ -1,0 +1,78 @@
+"""Converters for ONNX comparison and selection operators. Booleans are represented as 0 and 1."""
+
+from __future__ import annotations
+
+import functools
+
+import numpy as np
+
+from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise
+from sparkdl.nn.onnx.common import shorten_float32
+from sparkdl.nn.onnx.convert_math import add_arithmetic
+from sparkdl.nn.onnx.operator import Operator
+from sparkdl.nn.onnx.reader import Converter, Operand, Reader
+from sparkdl.nn.onnx.tensors import Tensor
+
+__all__ = ["COMPARISON_CONVERTERS"]
+
+
+def _greater(r: Reader, a: Operand, b: Operand) -> Tensor:
+    """Compute a > b as 0 or 1."""
+    sign = r.tensors.layer(Elementwise("sign"), add_arithmetic(r, "subtract", a, b))
+    return r.tensors.layer(Clip(0.0, 1.0), sign)
+
+
+def _not(r: Reader, x: Tensor) -> Tensor:
+    return r.tensors.layer(Affine(-1.0, 1.0), x)
+
+
+def _select(r: Reader, condition: Operand, a: Operand, b: Operand) -> Tensor:
+    """Compute `where(condition, a, b)` with broadcasting."""
+    lead = next(x for x in (condition, a, b) if isinstance(x, Tensor))
+    condition = condition.astype(np.float32) if isinstance(condition, np.ndarray) else condition
+    return r.tensors.merge("select", r.tensors.broadcast([r.tensors.tensor(x, lead) for x in (condition, a, b)]))
+
+
+def _make_comparison_converter(swapped: bool, negated: bool) -> Converter:
+    def convert(r: Reader, op: Operator) -> None:
+        a, b = r.operand(op, 0), r.operand(op, 1)
+        y = _greater(r, b, a) if swapped else _greater(r, a, b)
+        r.set_output(op, _not(r, y) if negated else y)
+
+    return convert
+
+
+def _make_min_max_converter(largest: bool) -> Converter:
+    """Create the converter for elementwise Max or Min."""
+
+    def either(r: Reader, a: Operand, b: Operand) -> Operand:
+        if isinstance(a, np.ndarray) and isinstance(b, np.ndarray):
+            return np.asarray(np.maximum(a, b) if largest else np.minimum(a, b))
+        for x, c in ((a, b), (b, a)):
+            if isinstance(x, Tensor) and isinstance(c, np.ndarray) and c.size == 1 and c.ndim <= len(x.axes):
+                limit = shorten_float32(c.item())
+                return r.tensors.layer(Clip(low=limit) if largest else Clip(high=limit), x)
+        return _select(r, _greater(r, a, b) if largest else _greater(r, b, a), a, b)
+
+    def convert(r: Reader, op: Operator) -> None:
+        y = functools.reduce(functools.partial(either, r), [r.operand(op, i) for i in range(len(op.inputs))])
+        assert isinstance(y, Tensor)
+        r.set_output(op, y)
+
+    return convert
+
+
+def _convert_where(r: Reader, op: Operator) -> None:
+    r.set_output(op, _select(r, r.operand(op, 0), r.operand(op, 1), r.operand(op, 2)))
+
+
+COMPARISON_CONVERTERS: dict[str, Converter] = {
+    "Greater": _make_comparison_converter(swapped=False, negated=False),
+    "GreaterOrEqual": _make_comparison_converter(swapped=True, negated=True),
+    "Less": _make_comparison_converter(swapped=True, negated=False),
+    "LessOrEqual": _make_comparison_converter(swapped=False, negated=True),
+    "Max": _make_min_max_converter(largest=True),
+    "Min": _make_min_max_converter(largest=False),
+    "Not": lambda r, op: r.set_output(op, _not(r, r.value(op))),
+    "Where": _convert_where,
+}

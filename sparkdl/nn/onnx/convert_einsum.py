@@ -1,0 +1,63 @@
+"""Converts ONNX Einsum to batched matrix multiplication."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from sparkdl.errors import InvalidValueError
+from sparkdl.nn.onnx.convert_linear import add_matmul
+from sparkdl.nn.onnx.operator import Operator
+from sparkdl.nn.onnx.reader import Converter, Operand, Reader
+from sparkdl.nn.onnx.tensors import Tensor
+
+__all__ = ["EINSUM"]
+
+
+def _convert_einsum(r: Reader, op: Operator) -> None:
+    """Convert a two-operand equation such as "bhqd,bhkd->bhqk". Summed indices must occur in both operands."""
+    text = op.get_attribute("equation").replace(" ", "")
+    inputs, _, out = text.partition("->")
+    names = inputs.split(",")
+    letters = [set(part) for part in (*names, out)]
+    supported = len(names) == 2 and "->" in text and text.replace("->", "").replace(",", "").isalpha()
+    if not supported or any(len(set(part)) < len(part) for part in (*names, out)):
+        raise InvalidValueError(
+            f"the equation must have two operands, '->', and no ellipsis or repeated index; got {text!r}"
+        )
+    if (letters[0] ^ letters[1]) != (letters[0] ^ letters[1]) & letters[2]:
+        raise InvalidValueError(f"each summed index must occur in both operands; got {text!r}")
+    a, b = r.operand(op, 0), r.operand(op, 1)
+    sizes = dict(zip("".join(names), (*_get_shape(r, a), *_get_shape(r, b)), strict=True))
+    rows = {name for x, part in ((a, names[0]), (b, names[1])) for name in part if _is_batch_axis(x, part.index(name))}
+    both = letters[0] & letters[1]
+    batch = "".join(name for name in out if name in both or name in rows)
+    summed = "".join(name for name in names[0] if name in both and name not in out)
+    left, right = ("".join(name for name in part if name not in batch + summed) for part in names)
+    a = _to_matrix_stack(r, a, names[0], [batch, left, summed], sizes)
+    b = _to_matrix_stack(r, b, names[1], [batch, summed, right], sizes)
+    y = r.tensors.reshape(add_matmul(r, a, b), [sizes[name] for name in batch + left + right])
+    r.set_output(op, y._replace(axes=tuple(y.axes[(batch + left + right).index(name)] for name in out)))
+
+
+def _to_matrix_stack(r: Reader, x: Operand, names: str, parts: list[str], sizes: dict[str, int]) -> Operand:
+    """Transpose and reshape an operand to (*batch, rows, columns). Missing batch axes get length 1."""
+    batch, *matrix = parts
+    order = [names.index(name) for name in "".join(parts) if name in names]
+    shape = [sizes[name] if name in names else 1 for name in batch]
+    shape += [math.prod(sizes[name] for name in part) for part in matrix]
+    if isinstance(x, np.ndarray):
+        return x.transpose(order).reshape(shape)
+    return r.tensors.reshape(x._replace(axes=tuple(x.axes[i] for i in order)), shape)
+
+
+def _get_shape(r: Reader, x: Operand) -> tuple[int, ...]:
+    return r.tensors.sizes(x) if isinstance(x, Tensor) else x.shape
+
+
+def _is_batch_axis(x: Operand, axis: int) -> bool:
+    return isinstance(x, Tensor) and 0 in x.axes[axis]
+
+
+EINSUM: dict[str, Converter] = {"Einsum": _convert_einsum}

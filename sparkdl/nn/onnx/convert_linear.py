@@ -1,0 +1,259 @@
+"""Converters for ONNX convolution, matrix multiplication and normalization operators."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
+from sparkdl.nn.layer import Layer
+from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
+from sparkdl.nn.layers.conv1d import Conv1D
+from sparkdl.nn.layers.conv3d import Conv3D
+from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.elementwise import Affine, Power
+from sparkdl.nn.layers.layer_norm import GroupNorm, LayerNorm, RMSNorm
+from sparkdl.nn.layers.normalization import BatchNorm
+from sparkdl.nn.layers.shape import Reduce
+from sparkdl.nn.onnx.convert_math import add_arithmetic
+from sparkdl.nn.onnx.operator import Operator
+from sparkdl.nn.onnx.reader import Converter, Operand, Reader
+from sparkdl.nn.onnx.tensors import Tensor
+from sparkdl.ops.window import Pair
+
+__all__ = ["LINEAR", "WindowGeometry", "add_matmul", "channels_last", "read_padding", "read_window", "to_pair"]
+
+
+def channels_last(r: Reader, x: Tensor) -> Tensor:
+    """Store an ONNX tensor (N, C, ...) as channels-last samples (..., C)."""
+    return r.tensors.move_axes_last(x, [*range(2, len(x.axes)), 1], alone=True)
+
+
+class WindowGeometry(NamedTuple):
+    """Kernel size, strides and dilations of a convolution or pooling window."""
+
+    kernel: Shape
+    strides: Shape
+    dilations: Shape
+
+
+def read_window(op: Operator, size: Shape, kernel: Shape | None = None) -> WindowGeometry:
+    """Read a node's window attributes for the spatial shape `size`. Missing attributes default to 1."""
+    if len(size) not in (1, 2, 3):
+        raise InvalidValueError(f"the input must have 1 to 3 spatial axes; got {len(size)}")
+    names = ("kernel_shape", "strides", "dilations")
+    window = WindowGeometry(*(tuple(op.get_attribute(name) or (1,) * len(size)) for name in names))
+    return window if kernel is None else window._replace(kernel=kernel)
+
+
+def to_pair(sizes: Shape) -> Pair:
+    """Narrow a shape of length 2 to a (height, width) pair."""
+    height, width = sizes
+    return height, width
+
+
+def read_padding(op: Operator, size: Shape, win: WindowGeometry) -> Any:
+    """Read a node's padding as "same" or ((before, after), ...) for the spatial shape `size`."""
+    auto, pads = op.get_attribute("auto_pad") or "NOTSET", op.get_attribute("pads")
+    if auto == "SAME_UPPER":
+        return "same"
+    if auto == "SAME_LOWER":  # odd padding puts the extra element first
+        axes = zip(size, *win, strict=True)
+        total = (max((math.ceil(n / s) - 1) * s + (k - 1) * d + 1 - n, 0) for n, k, s, d in axes)
+        return tuple((n - n // 2, n // 2) for n in total)
+    if auto == "VALID" or not pads:
+        return ((0, 0),) * len(size)
+    return tuple((pads[i], pads[len(size) + i]) for i in range(len(size)))
+
+
+def _convert_conv(r: Reader, op: Operator) -> None:
+    W, pad_node, mode = r.constant(op, 1), r.paddings.get(op.inputs[0]), "zeros"
+    x = channels_last(r, r.value(op))
+    kernel, strides, dilations = win = read_window(op, x.shape[:-1], W.shape[2:])
+    sides = read_padding(op, x.shape[:-1], win)
+    if pad_node and sides != "same" and not np.any(sides):  # absorb the preceding Pad node
+        source = channels_last(r, pad_node.of)
+        if source.shape[-1] == x.shape[-1]:
+            sides = tuple(pad_node.sides.get(axis, (0, 0)) for axis in range(2, len(x.axes)))
+            x, mode = source, pad_node.mode
+    options: Any = {"groups": op.get_attribute("group"), "bias": op.has(2), "padding_mode": mode}
+    if len(kernel) == 1:
+        one = sides if sides == "same" else sides[0]
+        layer: Layer = Conv1D(len(W), kernel[0], strides[0], one, dilations[0], **options)
+    elif len(kernel) == 3:
+        if options.pop("padding_mode") != "zeros":
+            raise InvalidValueError("3-D convolutions only support zero padding")
+        geometry: Any = (kernel, strides, sides, dilations)
+        layer = Conv3D(len(W), *geometry, **options)
+    else:
+        layer = Conv2D(len(W), to_pair(kernel), to_pair(strides), sides, to_pair(dilations), **options)
+    params = {"W": W.transpose(*range(2, W.ndim), 1, 0)} | ({"b": r.constant(op, 2)} if op.has(2) else {})
+    r.set_output(op, r.tensors.layer(layer, x, params))
+
+
+def _convert_conv_transpose(r: Reader, op: Operator) -> None:
+    x, W, groups = channels_last(r, r.value(op)), r.constant(op, 1), op.get_attribute("group")
+    if W.ndim > 4:
+        raise InvalidValueError(f"the input must have 1 or 2 spatial axes; got {W.ndim - 2}")
+    win = read_window(op, x.shape[:-1], W.shape[2:])
+    sides, extra = _read_transpose_padding(op, x.shape[:-1], win)
+    if W.ndim == 3:  # a sequence is an image of one row
+        x, W = r.tensors.rearrange(x, [(), (1,), (2,)]), W[:, :, None]
+        win, sides, extra = WindowGeometry(*((1, *n) for n in win)), ((0, 0), *sides), (0, *extra)
+    c, f, kh, kw = W.shape
+    W = W.reshape(groups, c // groups, f, kh, kw).transpose(3, 4, 1, 0, 2).reshape(kh, kw, c // groups, groups * f)
+    shapes = to_pair(win.strides), sides, to_pair(extra), to_pair(win.dilations)
+    params = {"W": W} | ({"b": r.constant(op, 2)} if op.has(2) else {})
+    r.set_output(op, r.tensors.layer(Conv2DTranspose(groups * f, (kh, kw), *shapes, groups, op.has(2)), x, params))
+
+
+def _read_transpose_padding(op: Operator, size: Shape, win: WindowGeometry) -> tuple[Any, Shape]:
+    """Return the padding and output padding of a transposed convolution."""
+    extra, wanted = tuple(op.get_attribute("output_padding") or (0,) * len(size)), op.get_attribute("output_shape")
+    auto = op.get_attribute("auto_pad") or "NOTSET"
+    if auto.startswith("SAME") and not wanted:
+        wanted = [n * s for n, s in zip(size, win.strides, strict=True)]
+    if not wanted:
+        return read_padding(op, size, win), extra
+    op.seen.add("pads")  # overridden by the output shape
+    axes = zip(size, *win, extra, wanted, strict=True)
+    total = [s * (n - 1) + e + (k - 1) * d + 1 - out for n, k, s, d, e, out in axes]
+    less = [(max(n, 0) // 2, max(n, 0) - max(n, 0) // 2) for n in total]
+    sides = tuple(side if auto == "SAME_UPPER" else side[::-1] for side in less)
+    return sides, tuple(e + max(-n, 0) for e, n in zip(extra, total, strict=True))
+
+
+def add_matmul(r: Reader, a: Operand, b: Operand, learned: bool = True) -> Tensor:
+    """Compute `a @ b` with NumPy semantics. One operand may be a constant, trainable if `learned` is true."""
+    if learned and isinstance(a, Tensor) and not isinstance(b, Tensor) and b.ndim == 2:
+        return _add_dense(r, a, b)
+    x = a if isinstance(a, Tensor) else b
+    if not isinstance(x, Tensor):
+        raise InvalidValueError("both operands are constants; one must be computed from the model's input")
+    left, right = (r.tensors.constant(m, x, learned) if not isinstance(m, Tensor) else m for m in (a, b))
+    added_axes = [-2] * (len(left.axes) == 1) + [-1] * (len(right.axes) == 1)
+    left = left._replace(axes=((), *left.axes)) if len(left.axes) == 1 else left
+    right = right._replace(axes=(*right.axes, ())) if len(right.axes) == 1 else right
+    y = r.tensors.merge("matmul", r.tensors.broadcast([left, right], own=(-2, -1)))
+    kept = [i for i in range(-len(y.axes), 0) if i not in added_axes]
+    return y._replace(axes=tuple(y.axes[i] for i in kept))
+
+
+def _add_dense(r: Reader, x: Tensor, W: Array, b: Array | None = None) -> Tensor:
+    """Compute x W + b over the last axis. Extra leading axes are merged, because Dense accepts at most one."""
+    x = r.tensors.move_axes_last(x, [-1])
+    last = len(x.shape)
+    if last > 2:
+        x = r.tensors.rearrange(x, [(axis,) for axis in range(1, last + 1) if x.shape[axis - 1] != 1 or axis == last])
+    outer, (d, units) = x.shape[:-1], W.shape
+    wide = len(outer) > 1
+    rows = r.net.reshape(x.samples, (math.prod(outer), d)) if wide else x.samples
+    y = r.net.layer(Dense(units, bias=b is not None), rows, {"W": W} | ({} if b is None else {"b": b}))
+    return Tensor(*(r.net.reshape(y, (*outer, units)) if wide else y), x.axes)
+
+
+def _convert_matmul(r: Reader, op: Operator) -> None:
+    r.set_output(op, add_matmul(r, r.operand(op, 0), r.operand(op, 1)))
+
+
+def _convert_gemm(r: Reader, op: Operator) -> None:
+    """Convert alpha A' B' + beta C, folding the factors into constant operands."""
+    op.seen.add("broadcast")  # early opsets need this flag to broadcast C
+    alpha, beta = op.get_attribute("alpha"), op.get_attribute("beta")
+    a, b = r.operand(op, 0), r.operand(op, 1)
+    a, b = (_transpose_matrix(m) if op.get_attribute(name) else m for m, name in ((a, "transA"), (b, "transB")))
+    if isinstance(b, np.ndarray):
+        b = alpha * b
+    elif isinstance(a, np.ndarray):
+        a = alpha * a
+    c: Operand | None = None
+    if op.has(2):
+        c = r.value(op, 2) if r.is_computed(op, 2) else np.asarray(r.constant(op, 2) * beta)
+    bias = c.ravel() if isinstance(c, np.ndarray) and c.size == math.prod(c.shape[-1:]) else None
+    if bias is not None and isinstance(a, Tensor) and isinstance(b, np.ndarray):
+        if bias.size not in (1, b.shape[1]):
+            raise InvalidValueError(f"the bias must have 1 or {b.shape[1]} elements; got {bias.size}")
+        r.set_output(op, _add_dense(r, a, b, np.broadcast_to(bias, b.shape[1:])))
+        return
+    y = add_matmul(r, a, b)
+    if isinstance(a, Tensor) and isinstance(b, Tensor) and alpha != 1:
+        y = r.tensors.layer(Affine(alpha), y)
+    if isinstance(c, Tensor) and beta != 1:
+        c = r.tensors.layer(Affine(beta), c)
+    r.set_output(op, y if c is None else add_arithmetic(r, "add", y, c, learned=True))
+
+
+def _transpose_matrix(m: Operand) -> Operand:
+    return m._replace(axes=m.axes[::-1]) if isinstance(m, Tensor) else m.T
+
+
+def _convert_batch_norm(r: Reader, op: Operator) -> None:
+    x = r.tensors.move_axes_last(r.value(op), [1])
+    params = {name: r.constant(op, i) for i, name in enumerate(("gamma", "beta", "mean", "var"), 1)}
+    if "is_test" in op.defaults and not op.get_attribute("is_test"):  # versions before 7
+        raise InvalidValueError("training mode is not supported. Export the model for inference")
+    r.set_output(op, r.tensors.layer(BatchNorm(op.get_attribute("momentum"), op.get_attribute("epsilon")), x, params))
+
+
+def _convert_layer_norm(r: Reader, op: Operator) -> None:
+    """Convert LayerNormalization by flattening the axes from `axis` on."""
+    x, eps = r.value(op), op.get_attribute("epsilon")
+    op.seen.add("stash_type")  # statistics use the parameters' dtype
+    sizes, axis = r.tensors.sizes(x), op.get_attribute("axis") % len(x.axes)
+    outer, inner = sizes[:axis], sizes[axis:]
+    x = r.tensors.move_axes_last(r.tensors.reshape(x, (*outer, math.prod(inner))), [-1])
+    scale = [r.constant(op, i) if op.has(i) else np.zeros(1, np.float32) for i in (1, 2)]
+    params = {name: np.broadcast_to(a, inner).ravel() for name, a in zip(("gamma", "beta"), scale, strict=True)}
+    r.set_output(op, r.tensors.reshape(r.tensors.layer(LayerNorm(eps), x, params), sizes))
+    if not r.is_used(op, 1) and not r.is_used(op, 2):
+        return
+    mean = _compute_mean(r, x)
+    centred = add_arithmetic(r, "subtract", x, mean)
+    variance = _compute_mean(r, r.tensors.layer(Power(2), centred))
+    inverse_std = r.tensors.layer(Power(-0.5), r.tensors.layer(Affine(1.0, eps), variance))
+    for i, y in ((1, mean), (2, inverse_std)):
+        if r.is_used(op, i):
+            r.set_output(op, r.tensors.reshape(y, (*outer, *(1 for _ in inner))), i)
+
+
+def _compute_mean(r: Reader, x: Tensor) -> Tensor:
+    """Compute the mean over the last axis, keeping that axis with length 1."""
+    y = r.net.layer(Reduce("mean", (len(x.shape) - 1,)), x.samples)
+    return Tensor(*y, (*x.axes[:-1], ()))
+
+
+def _convert_rms_norm(r: Reader, op: Operator) -> None:
+    """Convert RMSNormalization by flattening the axes from `axis` on."""
+    x, sizes = r.value(op), r.tensors.sizes(r.value(op))
+    op.seen.add("stash_type")
+    axis = op.get_attribute("axis") % len(sizes)
+    x = r.tensors.move_axes_last(r.tensors.reshape(x, (*sizes[:axis], math.prod(sizes[axis:]))), [-1])
+    params = {"gamma": np.broadcast_to(r.constant(op, 1), sizes[axis:]).ravel()}
+    r.set_output(op, r.tensors.reshape(r.tensors.layer(RMSNorm(op.get_attribute("epsilon")), x, params), sizes))
+
+
+def _convert_group_norm(r: Reader, op: Operator) -> None:
+    x, groups = channels_last(r, r.value(op)), op.get_attribute("num_groups")
+    op.seen.add("stash_type")
+    if op.kind == "InstanceNormalization":
+        groups = x.shape[-1]
+    params: dict[str, Array] = {name: r.constant(op, i) for i, name in enumerate(("gamma", "beta"), 1)}
+    if op.version < 21 and op.kind == "GroupNormalization":  # scale and bias were per group
+        params = {name: np.repeat(a, x.shape[-1] // groups) for name, a in params.items()}
+    r.set_output(op, r.tensors.layer(GroupNorm(groups, op.get_attribute("epsilon")), x, params))
+
+
+LINEAR: dict[str, Converter] = {
+    "BatchNormalization": _convert_batch_norm,
+    "Conv": _convert_conv,
+    "ConvTranspose": _convert_conv_transpose,
+    "Gemm": _convert_gemm,
+    "GroupNormalization": _convert_group_norm,
+    "InstanceNormalization": _convert_group_norm,
+    "LayerNormalization": _convert_layer_norm,
+    "MatMul": _convert_matmul,
+    "RMSNormalization": _convert_rms_norm,
+}

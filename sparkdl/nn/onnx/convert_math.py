@@ -1,0 +1,260 @@
+"""Converters for ONNX arithmetic, activation and cast operators."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from sparkdl.errors import InvalidValueError
+from sparkdl.nn.containers.graph import Merge
+from sparkdl.nn.layer import Layer
+from sparkdl.nn.layers.activation import ELU, GELU, LeakyReLU, LogSoftmax, ReLU, Softmax, Softplus, Tanh
+from sparkdl.nn.layers.attention import PositionalEncoding
+from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
+from sparkdl.nn.layers.conv1d import Conv1D
+from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise, HardSwish, Power, PReLU
+from sparkdl.nn.onnx.common import ELEMENTWISE, FUNCTIONS, import_onnx, shorten_float32
+from sparkdl.nn.onnx.operator import Operator
+from sparkdl.nn.onnx.reader import Converter, Operand, Reader
+from sparkdl.nn.onnx.tensors import Tensor
+
+__all__ = ["MATH", "add_arithmetic"]
+
+LOWEST = float(np.finfo(np.float32).min)  # what PyTorch and early versions write for "no limit"
+LINEAR = (Conv1D, Conv2D, Conv2DTranspose, Dense)
+
+
+def add_arithmetic(r: Reader, how: Merge, a: Operand, b: Operand, learned: bool = False) -> Tensor:
+    """Add, subtract, multiply or divide with NumPy broadcasting. One operand may be a constant."""
+    if isinstance(a, Tensor) and isinstance(b, Tensor):
+        return r.tensors.merge(how, r.tensors.broadcast([a, b]))
+    x, c = (a, b) if isinstance(a, Tensor) else (b, a)
+    assert isinstance(x, Tensor)
+    assert isinstance(c, np.ndarray)
+    if c.size == 1:
+        x = x._replace(axes=((),) * (c.ndim - len(x.axes)) + x.axes)
+        for layer in _build_scalar_layers(how, shorten_float32(c.item()), isinstance(a, Tensor)):
+            x = r.tensors.layer(layer, x)
+        return x
+    wide = np.broadcast_shapes(c.shape, r.tensors.sizes(x))
+    if wide != r.tensors.sizes(x):
+        x = r.tensors.expand(x, wide)
+    c = r.tensors.array_like(c, x)
+    if how == "add" and learned and len(x.shape) == 2 and c.shape == x.shape:
+        return r.tensors.layer(PositionalEncoding(learned=True), x, {"P": c})
+    y = r.tensors.constant_like(c, x, learned)
+    return r.tensors.merge(how, [x, y] if isinstance(a, Tensor) else [y, x])
+
+
+def _build_scalar_layers(how: Merge, c: float, first: bool) -> list[Layer]:
+    """Return layers that compute `x <op> c` if `first` is true, else `c <op> x`, for a scalar c."""
+    if how == "add":
+        return [Affine(1.0, c)]
+    if how == "subtract":
+        return [Affine(1.0, -c) if first else Affine(-1.0, c)]
+    if how == "multiply":
+        return [Affine(c)]
+    return [Affine(1 / c if c else math.inf)] if first else [Power(-1.0), Affine(c)]
+
+
+def _make_arithmetic_converter(how: Merge) -> Converter:
+    def convert(r: Reader, op: Operator) -> None:
+        if how == "divide" and r.is_integer(op, 0 if r.is_computed(op, 0) else 1):
+            raise InvalidValueError("integer division is not supported. Cast the operands to float before exporting")
+        y, *others = _align_legacy_broadcast(op, [r.operand(op, i) for i in range(len(op.inputs))])
+        for i, x in enumerate(others, 1):
+            learned = any(op.inputs[k] in r.learned for k in range(i + 1) if not r.is_computed(op, k))
+            if how == "add" and i == 1 and (biased := _fold_bias(r, op)) is not None:
+                y = biased
+            elif isinstance(y, Tensor) or isinstance(x, Tensor):
+                y = add_arithmetic(r, how, y, x, learned)
+            else:
+                y = np.asarray(y + x)  # only Sum has more than two
+        assert isinstance(y, Tensor)
+        r.set_output(op, y)
+
+    return convert
+
+
+def _align_legacy_broadcast(op: Operator, inputs: list[Operand]) -> list[Operand]:
+    """Apply the broadcasting of opsets before 7, which aligns the second input at `axis` of the first."""
+    if not op.get_attribute("broadcast") or (axis := op.get_attribute("axis")) is None:
+        return inputs
+    (x, y), rank = inputs, [len(a.axes) if isinstance(a, Tensor) else a.ndim for a in inputs]
+    after = rank[0] - axis % rank[0] - rank[1]
+    return [x, y._replace(axes=y.axes + ((),) * after) if isinstance(y, Tensor) else y.reshape(*y.shape, *(1,) * after)]
+
+
+def _fold_bias(r: Reader, op: Operator) -> Tensor | None:
+    """Fold an added constant into the preceding linear layer as its bias. Return None if that is not possible."""
+    for i in (0, 1):
+        if not r.is_computed(op, i) or r.is_computed(op, 1 - i) or not r.is_sole_consumer(op, i):
+            continue
+        x, b = r.value(op, i), r.constant(op, 1 - i)
+        node = r.net.nodes.get(x.name)
+        if node is None or not isinstance(node.layer, LINEAR) or node.layer.bias or b.ndim > len(x.axes) or not x.shape:
+            continue
+        if np.broadcast_shapes(b.shape, r.tensors.sizes(x)) != r.tensors.sizes(x):
+            continue
+        aligned = r.tensors.array_like(b, x)
+        if aligned.size == x.shape[-1] == aligned.shape[-1]:
+            r.net.update_layer(x.name, lambda layer: replace(layer, bias=True), {"b": aligned.ravel()})  # type: ignore[type-var]
+            return x
+    return None
+
+
+def _make_layer_converter(layer: Callable[[Reader, Operator], Layer]) -> Converter:
+    def convert(r: Reader, op: Operator) -> None:
+        r.set_output(op, r.tensors.layer(layer(r, op), r.value(op)))
+
+    return convert
+
+
+def _convert_clip(r: Reader, op: Operator) -> Layer:
+    low, high = r.number(op, "min", -math.inf), r.number(op, "max", math.inf)
+    return Clip(low if low > LOWEST else None, high if high < -LOWEST else None)
+
+
+def _convert_power(r: Reader, op: Operator) -> None:
+    exponent = r.constant(op, 1)
+    if exponent.size != 1:
+        raise InvalidValueError(f"the exponent must be a scalar; got shape {exponent.shape}")
+    r.set_output(op, r.tensors.layer(Power(shorten_float32(exponent.item())), r.value(op)))
+
+
+def _make_chain_converter(*layers: Callable[[Operator], Layer]) -> Converter:
+    """Create a converter that applies several layers in sequence."""
+
+    def convert(r: Reader, op: Operator) -> None:
+        x = r.value(op)
+        for layer in layers:
+            x = r.tensors.layer(layer(op), x)
+        r.set_output(op, x)
+
+    return convert
+
+
+def _convert_softsign(r: Reader, op: Operator) -> None:
+    """Convert Softsign to x / (1 + |x|)."""
+    x = r.value(op)
+    r.set_output(
+        op, add_arithmetic(r, "divide", x, r.tensors.layer(Affine(1.0, 1.0), r.tensors.layer(Elementwise("abs"), x)))
+    )
+
+
+def _convert_mish(r: Reader, op: Operator) -> None:
+    """Convert Mish to x tanh(softplus(x))."""
+    x = r.value(op)
+    r.set_output(op, add_arithmetic(r, "multiply", x, r.tensors.layer(Tanh(), r.tensors.layer(Softplus(), x))))
+
+
+def _convert_prelu(r: Reader, op: Operator) -> None:
+    x, slope = r.value(op), r.constant(op, 1)
+    if op.version < 7 and slope.size > 1:  # slopes were per channel
+        slope = slope.reshape(-1, *(1,) * (len(x.axes) - 2))
+    aligned = r.tensors.array_like(slope, x)
+    if aligned.size == 1 or aligned.size == aligned.shape[-1]:
+        r.set_output(op, r.tensors.layer(PReLU(shared=aligned.size == 1), x, {"slope": aligned.ravel()}))
+        return
+    above = r.tensors.layer(ReLU(), x)
+    below = add_arithmetic(r, "multiply", add_arithmetic(r, "subtract", x, above), slope, learned=True)
+    r.set_output(op, add_arithmetic(r, "add", above, below))
+
+
+def _convert_softmax(r: Reader, op: Operator) -> None:
+    """Convert Softmax or LogSoftmax. Before opset 13 they normalize over all axes from `axis` on."""
+    x, axis = r.value(op), op.get_attribute("axis")
+    sizes, axis = r.tensors.sizes(x), axis % len(x.axes)
+    if op.version < 13:
+        x = r.tensors.reshape(x, (*sizes[:axis], math.prod(sizes[axis:])))
+    y = r.tensors.layer(Softmax() if op.kind == "Softmax" else LogSoftmax(), r.tensors.move_axes_last(x, [axis]))
+    r.set_output(op, r.tensors.reshape(y, sizes))
+
+
+def _convert_cast(r: Reader, op: Operator) -> None:
+    """Convert Cast. All values are stored as floats, so only a cast that rounds needs a layer."""
+    x, names = r.value(op), import_onnx().TensorProto.DataType
+    to, source = names.Name(op.get_attribute("to")), names.Name(r.types[op.inputs[0]].tensor_type.elem_type)
+    if to in ("FLOAT", "DOUBLE") or _is_widening_cast(to, source):
+        r.set_output(op, x)
+    elif to in ("INT32", "INT64"):
+        y = x if r.is_integer(op) else r.tensors.layer(Elementwise("trunc"), x)
+        r.set_output(op, y)
+        r.before_rounding[y.name] = x.name
+    elif to == "BOOL":  # 1 for all but 0
+        r.set_output(op, r.tensors.layer(Elementwise("abs"), r.tensors.layer(Elementwise("sign"), x)))
+    elif to in ("FLOAT16", "BFLOAT16"):
+        r.set_output(op, r.tensors.layer(Elementwise(to.lower()), x))
+    else:
+        raise InvalidValueError(
+            f"cannot cast {source} to {to}; supported targets: FLOAT, DOUBLE, FLOAT16, BFLOAT16, INT32, INT64, BOOL"
+        )
+    op.seen |= {"saturate", "round_mode"}  # these only affect unsupported types
+
+
+def _is_widening_cast(to: str, source: str) -> bool:
+    """Return whether the integer type `to` can represent every value of the integer type `source`."""
+    new, old = (re.fullmatch(r"(U?INT)(\d+)", name) for name in (to, source))
+    if new is None or old is None:
+        return False
+    more = int(new[2]) - int(old[2])
+    return more >= 0 if new[1] == old[1] else new[1] == "INT" and more > 0
+
+
+def _convert_dropout(r: Reader, op: Operator) -> None:
+    ratio = r.number(op, "ratio", 0.5)
+    training = not op.get_attribute("is_test") if "is_test" in op.defaults else bool(r.number(op, "training_mode", 0))
+    op.seen.add("seed")
+    if training and ratio:
+        raise InvalidValueError("training mode is not supported. Export the model for inference")
+    r.set_output(op, r.value(op))
+
+
+def _convert_identity(r: Reader, op: Operator) -> None:
+    r.set_output(op, r.value(op))
+
+
+def _make_fixed_converter(layer: Any) -> Converter:
+    return _make_layer_converter(lambda r, op: layer)
+
+
+MATH: dict[str, Converter] = {
+    **{name: _make_fixed_converter(cls()) for cls, name in ELEMENTWISE.items()},
+    **{name: _make_fixed_converter(Elementwise(function)) for function, name in FUNCTIONS.items()},
+    "Add": _make_arithmetic_converter("add"),
+    "Cast": _convert_cast,
+    "Celu": _make_chain_converter(
+        lambda op: Affine(1 / op.get_attribute("alpha")), lambda op: ELU(), lambda op: Affine(op.get_attribute("alpha"))
+    ),
+    "Clip": _make_layer_converter(_convert_clip),
+    "Div": _make_arithmetic_converter("divide"),
+    "Dropout": _convert_dropout,
+    "Elu": _make_layer_converter(lambda r, op: ELU(op.get_attribute("alpha"))),
+    "Gelu": _make_layer_converter(lambda r, op: GELU(op.get_attribute("approximate") == "tanh")),
+    "HardSigmoid": _make_chain_converter(
+        lambda op: Affine(op.get_attribute("alpha"), op.get_attribute("beta")), lambda op: Clip(0.0, 1.0)
+    ),
+    "HardSwish": _make_fixed_converter(HardSwish()),
+    "Identity": _convert_identity,
+    "LeakyRelu": _make_layer_converter(lambda r, op: LeakyReLU(op.get_attribute("alpha"))),
+    "LogSoftmax": _convert_softmax,
+    "Mish": _convert_mish,
+    "Mul": _make_arithmetic_converter("multiply"),
+    "Neg": _make_fixed_converter(Affine(-1.0)),
+    "PRelu": _convert_prelu,
+    "Pow": _convert_power,
+    "Reciprocal": _make_fixed_converter(Power(-1.0)),
+    "Selu": _make_chain_converter(
+        lambda op: ELU(op.get_attribute("alpha")), lambda op: Affine(op.get_attribute("gamma"))
+    ),
+    "Softmax": _convert_softmax,
+    "Softsign": _convert_softsign,
+    "Sub": _make_arithmetic_converter("subtract"),
+    "Sum": _make_arithmetic_converter("add"),
+}

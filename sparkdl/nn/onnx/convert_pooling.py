@@ -1,0 +1,120 @@
+"""Converters for ONNX pooling and reduction operators."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from sparkdl.errors import InvalidValueError
+from sparkdl.nn.layer import Layer
+from sparkdl.nn.layers.conv1d import AvgPool1D, MaxPool1D
+from sparkdl.nn.layers.conv3d import AvgPool3D, MaxPool3D
+from sparkdl.nn.layers.elementwise import Elementwise, Power
+from sparkdl.nn.layers.pooling import AvgPool2D, GlobalAvgPool, MaxPool2D
+from sparkdl.nn.layers.shape import Pad, Reduce
+from sparkdl.nn.onnx.convert_linear import channels_last, read_padding, read_window
+from sparkdl.nn.onnx.operator import Operator
+from sparkdl.nn.onnx.reader import Converter, Reader
+from sparkdl.nn.onnx.tensors import INDEPENDENCE_RULE, Tensor
+
+__all__ = ["POOLING_CONVERTERS"]
+
+
+POOLS: dict[tuple[str, int], type[Layer]] = {
+    ("AveragePool", 1): AvgPool1D,
+    ("AveragePool", 2): AvgPool2D,
+    ("AveragePool", 3): AvgPool3D,
+    ("MaxPool", 1): MaxPool1D,
+    ("MaxPool", 2): MaxPool2D,
+    ("MaxPool", 3): MaxPool3D,
+}
+
+
+def _convert_pool(r: Reader, op: Operator) -> None:
+    x = channels_last(r, r.value(op))
+    size, stride, dilations = win = read_window(op, x.shape[:-1])
+    extent = [(k - 1) * d + 1 for k, d in zip(size, dilations, strict=True)]
+    op.seen.add("storage_order")  # only affects the unsupported Indices output
+    sides, ceil = read_padding(op, x.shape[:-1], win), bool(op.get_attribute("ceil_mode"))
+    include_pad = op.kind == "AveragePool" and bool(op.get_attribute("count_include_pad"))
+    options: dict[str, Any] = {"count_include_pad": include_pad} if op.kind == "AveragePool" else {}
+    if any(d != 1 for d in dilations):
+        if op.kind == "AveragePool":
+            raise InvalidValueError(f"average pooling requires dilations of 1; got {dilations}")
+        options["dilation"] = dilations if len(size) > 1 else dilations[0]
+    if sides != "same" and any(2 * lo > k for (lo, _), k in zip(sides, extent, strict=True)):
+        x, sides = _pad_explicitly(r, op, x, sides, include_pad), ((0, 0),) * len(size)
+    elif sides != "same" and not include_pad:
+        # Exporters may express ceil_mode as trailing padding of more than half the window.
+        inside = tuple((lo, min(hi, k // 2)) for (lo, hi), k in zip(sides, extent, strict=True))
+        ceil |= inside != sides
+        sides = inside
+    options["ceil_mode"] = ceil
+    layer: Any = POOLS[op.kind, len(size)]
+    if len(size) == 1:
+        layer = layer(size[0], stride[0], sides if sides == "same" else sides[0], **options)
+    else:
+        layer = layer(size, stride, sides, **options)
+    r.set_output(op, r.tensors.layer(layer, x))
+
+
+def _pad_explicitly(r: Reader, op: Operator, x: Tensor, sides: Any, include_pad: bool) -> Tensor:
+    """Add explicit Pad layers, because pooling layers only pad up to half the window size."""
+    if any(max(side) >= k for side, k in zip(sides, op.get_attribute("kernel_shape"), strict=True)):
+        raise InvalidValueError(f"padding must be smaller than the pooling window; got {sides}")
+    if op.kind == "AveragePool" and not include_pad:
+        raise InvalidValueError(f"padding of more than half the window requires count_include_pad=1; got {sides}")
+    for place, (before, after) in enumerate(sides):
+        x = r.tensors.layer(Pad(place, before, after, 0.0 if include_pad else -math.inf), x)
+    return x
+
+
+def _reduce_axes(r: Reader, x: Tensor, how: str, axes: list[int], keep: bool) -> Tensor:
+    """Reduce a tensor over `axes`, keeping them with length 1 if `keep` is true."""
+    sample_axes = sorted(axis for i in axes for axis in x.axes[i])
+    if 0 in sample_axes:
+        raise InvalidValueError(
+            f"{INDEPENDENCE_RULE}, but this node reduces the batch axis {next(i for i in axes if 0 in x.axes[i])}."
+        )
+    y = x.samples
+    if sample_axes:
+        images = how == "mean" and len(x.shape) in (2, 3) and sample_axes == list(range(1, len(x.shape)))
+        y = r.net.layer(GlobalAvgPool() if images else Reduce(how, [axis - 1 for axis in sample_axes]), y)
+    left = [axis for axis in range(len(x.shape) + 1) if axis not in sample_axes]
+    groups = [tuple(left.index(axis) for axis in group if axis in left) for group in x.axes]
+    return Tensor(*y, tuple(group for i, group in enumerate(groups) if keep or i not in axes))
+
+
+def _make_reduce_converter(how: str, before: Layer | None = None, after: Layer | None = None) -> Converter:
+    def convert(r: Reader, op: Operator) -> None:
+        x, axes = r.value(op), r.integers(op, "axes")
+        x = x if before is None else r.tensors.layer(before, x)
+        if not axes and op.get_attribute("noop_with_empty_axes"):
+            chosen: list[int] = []
+        else:
+            chosen = sorted({axis % len(x.axes) for axis in axes or range(len(x.axes))})
+        y = _reduce_axes(r, x, how, chosen, bool(op.get_attribute("keepdims")))
+        r.set_output(op, y if after is None else r.tensors.layer(after, y))
+
+    return convert
+
+
+def _make_global_pool_converter(how: str) -> Converter:
+    return lambda r, op: r.set_output(
+        op, _reduce_axes(r, r.value(op), how, [*range(2, len(r.value(op).axes))], keep=True)
+    )
+
+
+POOLING_CONVERTERS: dict[str, Converter] = {
+    "AveragePool": _convert_pool,
+    "GlobalAveragePool": _make_global_pool_converter("mean"),
+    "GlobalMaxPool": _make_global_pool_converter("max"),
+    "MaxPool": _convert_pool,
+    "ReduceL1": _make_reduce_converter("sum", before=Elementwise("abs")),
+    "ReduceL2": _make_reduce_converter("sum", before=Power(2), after=Elementwise("sqrt")),
+    "ReduceMax": _make_reduce_converter("max"),
+    "ReduceMean": _make_reduce_converter("mean"),
+    "ReduceMin": _make_reduce_converter("min"),
+    "ReduceSum": _make_reduce_converter("sum"),
+    "ReduceSumSquare": _make_reduce_converter("sum", before=Power(2)),
+}

@@ -1,0 +1,263 @@
+"""Converters for ONNX operators that reshape, slice, gather, pad or concatenate tensors."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.errors import InvalidValueError
+from sparkdl.inputs import Input
+from sparkdl.nn.containers.graph import DEFAULT_INPUT
+from sparkdl.nn.layers.embedding import Embedding
+from sparkdl.nn.layers.resize import Crop2D, PadChannels, ZeroPad2D
+from sparkdl.nn.layers.shape import Pad, Slice, Take
+from sparkdl.nn.onnx.operator import Operator
+from sparkdl.nn.onnx.reader import Converter, Padded, Reader
+from sparkdl.nn.onnx.tensors import INDEPENDENCE_RULE, Tensor
+
+__all__ = ["SHAPE_CONVERTERS", "select_indices"]
+
+PAD_MODES = {"reflect": "reflect", "edge": "replicate", "wrap": "circular"}
+
+
+def _isolate_axis(r: Reader, x: Tensor, axis: int) -> tuple[Tensor, int]:
+    """Make an ONNX axis correspond to one sample axis. Return the tensor and the index of that sample axis."""
+    group = x.axes[axis]
+    if len(group) != 1 or 0 in group:
+        x = r.tensors.move_axes_last(x, [axis])
+    return x, x.axes[axis][0] - 1
+
+
+def select_indices(r: Reader, x: Tensor, axis: int, which: Sequence[int]) -> Tensor:
+    """Select the indices `which` along an axis, with a Slice layer if they are evenly spaced."""
+    n = r.tensors.sizes(x)[axis]
+    if list(which) == list(range(n)):
+        return x
+    if not len(which):
+        raise InvalidValueError(f"the selection along axis {axis} is empty; empty tensors are not supported")
+    if 0 in x.axes[axis]:
+        raise InvalidValueError(f"{INDEPENDENCE_RULE}, but this node slices the batch axis {axis}.")
+    x, place = _isolate_axis(r, x, axis)
+    step = which[1] - which[0] if len(which) > 1 else 1
+    if step and list(which) == list(range(which[0], which[-1] + (1 if step > 0 else -1), step)):
+        stop = which[-1] + (1 if step > 0 else -1)
+        return r.tensors.layer(Slice(place, which[0] or None, None if stop in (n, -1) else stop, step), x)
+    return r.tensors.layer(Take(place, which), x)
+
+
+def _convert_concat(r: Reader, op: Operator) -> None:
+    traced = [r.value(op, i) for i in range(len(op.inputs)) if r.is_computed(op, i)]
+    parts = [
+        r.value(op, i)
+        if r.is_computed(op, i)
+        else r.tensors.constant(r.constant(op, i), traced[0], op.inputs[i] in r.learned)
+        for i in range(len(op.inputs))
+    ]
+    axis = op.get_attribute("axis")
+    r.set_output(op, r.tensors.merge("concat", r.tensors.broadcast(parts, own=[axis])) if len(parts) > 1 else parts[0])
+
+
+def _convert_split(r: Reader, op: Operator) -> None:
+    x, widths = r.value(op), r.integers(op, "split")
+    axis = op.get_attribute("axis") % len(x.axes)
+    if widths is None:
+        n = r.tensors.sizes(x)[axis]
+        each = math.ceil(n / (op.get_attribute("num_outputs") or len(op.outputs)))
+        widths = [min(each, n - i * each) for i in range(len(op.outputs))]
+    if x.name == DEFAULT_INPUT and x.axes == ((0,), (1,)) and axis == 1 and r.uses[op.inputs[0]] == 1 and not r.inputs:
+        for i, width in enumerate(widths):  # the pieces become the Graph's named inputs
+            r.inputs.append(Input(f"part_{i}", (width,)))
+            r.set_output(op, Tensor(f"part_{i}", (width,), x.axes), i)
+        return
+    at = 0
+    for i, width in enumerate(widths):
+        if r.is_used(op, i):
+            r.set_output(op, select_indices(r, x, axis, range(at, at + width)), i)
+        at += width
+
+
+def _convert_transpose(r: Reader, op: Operator) -> None:
+    x, perm = r.value(op), op.get_attribute("perm")
+    r.set_output(op, x._replace(axes=tuple(x.axes[i] for i in perm) if perm else x.axes[::-1]))
+
+
+def _convert_flatten(r: Reader, op: Operator) -> None:
+    x, axis = r.value(op), op.get_attribute("axis")
+    sizes = r.tensors.sizes(x)
+    r.set_output(op, r.tensors.reshape(x, (math.prod(sizes[:axis]), math.prod(sizes[axis:]))))
+
+
+def _convert_reshape(r: Reader, op: Operator) -> None:
+    x, sizes = r.value(op), r.integers(op, "shape")
+    assert sizes is not None
+    old = r.tensors.sizes(x)
+    if not op.get_attribute("allowzero"):
+        sizes = [old[i] if n == 0 else n for i, n in enumerate(sizes)]
+    known = math.prod(n for n in sizes if n != -1)
+    if known == 0:
+        raise InvalidValueError(f"the target shape must not contain 0; got {sizes}")
+    r.set_output(op, r.tensors.reshape(x, [math.prod(old) // known if n == -1 else n for n in sizes]))
+
+
+def _convert_squeeze(r: Reader, op: Operator) -> None:
+    x, axes = r.value(op), r.integers(op, "axes")
+    squeezed = {i for i, n in enumerate(r.tensors.sizes(x)) if n == 1} if not axes else {a % len(x.axes) for a in axes}
+    r.set_output(op, x._replace(axes=tuple(group for i, group in enumerate(x.axes) if i not in squeezed)))
+
+
+def _convert_unsqueeze(r: Reader, op: Operator) -> None:
+    x, axes = r.value(op), r.integers(op, "axes") or []
+    groups = list(x.axes)
+    for axis in sorted(axis % (len(x.axes) + len(axes)) for axis in axes):
+        groups.insert(axis, ())
+    r.set_output(op, x._replace(axes=tuple(groups)))
+
+
+def _convert_expand(r: Reader, op: Operator) -> None:
+    x, shape = r.value(op), r.integers(op, "shape")
+    wide = np.broadcast_shapes(r.tensors.sizes(x), tuple(shape or ()))
+    r.set_output(op, r.tensors.expand(x, wide) if wide != r.tensors.sizes(x) else x)
+
+
+def _convert_pixel_shuffle(r: Reader, op: Operator) -> None:
+    """Convert DepthToSpace (pixel shuffle) or SpaceToDepth."""
+    x, n, sizes = r.value(op), op.get_attribute("blocksize"), r.tensors.sizes(r.value(op))
+    rows, c, h, w = sizes
+    if op.kind == "SpaceToDepth":
+        x = r.tensors.reshape(x, (rows, c, h // n, n, w // n, n))
+        order, shape = (0, 3, 5, 1, 2, 4), (rows, c * n * n, h // n, w // n)
+    else:
+        first = op.get_attribute("mode") in (None, "DCR")
+        x = r.tensors.reshape(x, (rows, *((n, n, c // n**2) if first else (c // n**2, n, n)), h, w))
+        order, shape = (0, 3, 4, 1, 5, 2) if first else (0, 1, 4, 2, 5, 3), (rows, c // n**2, h * n, w * n)
+    r.set_output(op, r.tensors.reshape(x._replace(axes=tuple(x.axes[i] for i in order)), shape))
+
+
+def _convert_tile(r: Reader, op: Operator) -> None:
+    x, repeats = r.value(op), r.integers(op, "repeats") or []
+    for axis, (n, times) in enumerate(zip(r.tensors.sizes(x), repeats, strict=True)):
+        x = select_indices(r, x, axis, [*range(n)] * times)
+    r.set_output(op, x)
+
+
+def _convert_gather(r: Reader, op: Operator) -> None:
+    if not r.is_computed(op, 0):
+        _convert_embedding(r, op)
+        return
+    x, which = r.value(op), r.constant(op, 1)
+    axis, sizes = op.get_attribute("axis") % len(x.axes), r.tensors.sizes(x)
+    if which.size and not -sizes[axis] <= which.min() <= which.max() < sizes[axis]:
+        raise InvalidValueError(
+            f"indices {which.min()} to {which.max()} are out of range for axis {axis} of length {sizes[axis]}"
+        )
+    which = np.where(which < 0, which + sizes[axis], which)
+    y = select_indices(r, x, axis, [int(i) for i in which.ravel()])
+    if which.ndim == 0 and 0 not in y.axes[axis]:  # a scalar index removes the axis
+        y = r.tensors.rearrange(y, [(k,) for k in range(1, len(y.shape) + 1) if k not in y.axes[axis]])
+    r.set_output(op, r.tensors.reshape(y, (*sizes[:axis], *which.shape, *sizes[axis + 1 :])))
+
+
+def _convert_embedding(r: Reader, op: Operator) -> None:
+    """Convert a Gather from a constant to Embedding, which validates indices and so needs no integer Cast."""
+    E, x = r.constant(op, 0), r.value(op, 1)
+    x = x._replace(name=r.before_rounding.get(x.name, x.name))
+    if op.get_attribute("axis") % E.ndim:
+        raise InvalidValueError(f"gathering from a constant requires axis 0; got {op.get_attribute('axis')}")
+    width = math.prod(E.shape[1:])
+    y = r.net.layer(Embedding(len(E), width), x.samples, {"E": E.reshape(len(E), width)})
+    wide = Tensor(*y, (*x.axes, (len(y.shape),)))
+    r.set_output(op, r.tensors.reshape(wide, (*r.tensors.sizes(x), *E.shape[1:])))
+
+
+def _convert_slice(r: Reader, op: Operator) -> None:
+    x, starts, ends = r.value(op), r.integers(op, "starts") or [], r.integers(op, "ends") or []
+    axes = [axis % len(x.axes) for axis in r.integers(op, "axes") or range(len(starts))]
+    steps = (r.integers(op, "steps") if "steps" in op.places else None) or [1] * len(starts)
+    sizes = r.tensors.sizes(x)
+    which = {axis: _resolve_slice(sizes[axis], *ends) for axis, *ends in zip(axes, starts, ends, steps, strict=True)}
+    sides = {x.axes[a]: (i.start, sizes[a] - i.stop) for a, i in which.items() if i.step == 1 and len(i) < sizes[a]}
+    parts = [i for a, i in which.items() if len(i) < sizes[a] or i.step != 1]
+    if len(x.shape) == 3 and len(sides) == len(parts) > 0 and set(sides) <= {(1,), (2,)}:
+        r.set_output(op, r.tensors.layer(Crop2D((sides.get((1,), (0, 0)), sides.get((2,), (0, 0)))), x))
+        return
+    for axis, entries in which.items():
+        x = select_indices(r, x, axis, entries)
+    r.set_output(op, x)
+
+
+def _resolve_slice(n: int, start: int, end: int, step: int) -> range:
+    """Return the indices that Slice selects from an axis of length n, clamping out-of-range bounds."""
+    return range(n)[slice(start, None if step < 0 and end < -n else end, step)]
+
+
+def _convert_pad(r: Reader, op: Operator) -> None:
+    x, mode, early = r.value(op), op.get_attribute("mode"), op.version < 2
+    pads = r.integers(op, "paddings" if early else "pads") or []
+    value = r.number(op, "value" if op.version < 11 else "constant_value", 0.0)
+    chosen = r.integers(op, "axes") if "axes" in op.places else None
+    axes = [axis % len(x.axes) for axis in chosen or range(len(x.axes))]
+    sides = {axis: (pads[i], pads[len(axes) + i]) for i, axis in enumerate(axes) if pads[i] or pads[len(axes) + i]}
+    if any(0 in x.axes[axis] for axis in sides):
+        raise InvalidValueError(f"{INDEPENDENCE_RULE}, but this node pads the batch axis.")
+    if mode != "constant":
+        y = x
+        for axis, (before, after) in sides.items():
+            entries: Array = np.pad(np.arange(r.tensors.sizes(x)[axis]), (before, after), mode=mode)
+            y = select_indices(r, y, axis, entries.tolist())
+        r.set_output(op, y)
+        r.paddings[op.outputs[0]] = Padded(x, sides, PAD_MODES[mode])
+        return
+    for axis, (before, after) in sides.items():  # negative padding crops
+        n = r.tensors.sizes(x)[axis]
+        x = select_indices(r, x, axis, range(max(-before, 0), n - max(-after, 0)))
+    r.set_output(
+        op, _add_constant_padding(r, x, {axis: (max(lo, 0), max(hi, 0)) for axis, (lo, hi) in sides.items()}, value)
+    )
+
+
+def _add_constant_padding(r: Reader, x: Tensor, sides: dict[int, tuple[int, int]], value: float) -> Tensor:
+    for axis in sides:
+        x, _ = _isolate_axis(r, x, axis)
+    by_sample_axis = {x.axes[axis][0] - 1: side for axis, side in sides.items() if any(side)}
+    last = len(x.shape) - 1
+    if value == 0 and last in by_sample_axis:
+        x = r.tensors.layer(PadChannels(*by_sample_axis.pop(last)), x)
+    if value == 0 and last == 2 and by_sample_axis:
+        return r.tensors.layer(ZeroPad2D((by_sample_axis.get(0, (0, 0)), by_sample_axis.get(1, (0, 0)))), x)
+    for place, (before, after) in by_sample_axis.items():
+        x = r.tensors.layer(Pad(place, before, after, value), x)
+    return x
+
+
+def _convert_shape(r: Reader, op: Operator) -> None:
+    x, start, end = r.value(op), op.get_attribute("start") or 0, op.get_attribute("end")
+    r.row_count_used |= any(0 in group for group in x.axes[start:end])
+    r.constants[op.outputs[0]] = np.array(r.tensors.sizes(x)[start:end], np.int64)
+
+
+def _convert_size(r: Reader, op: Operator) -> None:
+    r.row_count_used = True
+    r.constants[op.outputs[0]] = np.array(math.prod(r.tensors.sizes(r.value(op))), np.int64)
+
+
+SHAPE_CONVERTERS: dict[str, Converter] = {
+    "Concat": _convert_concat,
+    "DepthToSpace": _convert_pixel_shuffle,
+    "Expand": _convert_expand,
+    "Flatten": _convert_flatten,
+    "Gather": _convert_gather,
+    "Pad": _convert_pad,
+    "Reshape": _convert_reshape,
+    "Shape": _convert_shape,
+    "Size": _convert_size,
+    "Slice": _convert_slice,
+    "SpaceToDepth": _convert_pixel_shuffle,
+    "Split": _convert_split,
+    "Squeeze": _convert_squeeze,
+    "Tile": _convert_tile,
+    "Transpose": _convert_transpose,
+    "Unsqueeze": _convert_unsqueeze,
+}

@@ -1,0 +1,118 @@
+"""ONNX emitters for elementwise, constant, slicing and reduction layers."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from sparkdl.nn.layer import Layer, Params
+from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise, HardSwish, Power, PReLU
+from sparkdl.nn.layers.parameter import Expand, Parameter
+from sparkdl.nn.layers.shape import Pad, Reduce, Slice, Take
+from sparkdl.nn.onnx.common import FUNCTIONS, Value
+from sparkdl.nn.onnx.emit import Emitter
+from sparkdl.nn.onnx.writer import Writer
+
+__all__ = ["FORMULA_EMITTERS"]
+
+FLOAT, INT64, FLOAT16, BFLOAT16 = 1, 7, 10, 16  # ONNX element types
+ROUNDING_CASTS = {"trunc": INT64, "float16": FLOAT16, "bfloat16": BFLOAT16}
+UNBOUNDED = 2**62  # a slice bound beyond the end of any axis
+
+
+def _add_scalar(w: Writer, value: float) -> str:
+    """Add a float32 scalar constant and return its name."""
+    return w.weight(f"number_{value!r}", np.array(value, np.float32))
+
+
+def _emit_elementwise(w: Writer, layer: Elementwise, p: Params, x: Value, path: str) -> Value:
+    if layer.function in FUNCTIONS:
+        return w.node(FUNCTIONS[layer.function], [x.name], x.shape, x.order)
+    rounded = w.node("Cast", [x.name], x.shape, x.order, to=ROUNDING_CASTS[layer.function])
+    return w.node("Cast", [rounded.name], x.shape, x.order, to=FLOAT)
+
+
+def _emit_affine(w: Writer, layer: Affine, p: Params, x: Value, path: str) -> Value:
+    if layer.scale != 1:
+        x = w.node("Mul", [x.name, _add_scalar(w, layer.scale)], x.shape, x.order)
+    if layer.shift != 0:
+        x = w.node("Add", [x.name, _add_scalar(w, layer.shift)], x.shape, x.order)
+    return x
+
+
+def _emit_power(w: Writer, layer: Power, p: Params, x: Value, path: str) -> Value:
+    return w.node("Pow", [x.name, _add_scalar(w, layer.exponent)], x.shape, x.order)
+
+
+def _emit_clip(w: Writer, layer: Clip, p: Params, x: Value, path: str) -> Value:
+    limits = ["" if limit is None else _add_scalar(w, limit) for limit in (layer.low, layer.high)]
+    return w.node("Clip", [x.name, *limits], x.shape, x.order)
+
+
+def _emit_hard_swish(w: Writer, layer: HardSwish, p: Params, x: Value, path: str) -> Value:
+    return w.node("HardSwish", [x.name], x.shape, x.order)
+
+
+def _emit_prelu(w: Writer, layer: PReLU, p: Params, x: Value, path: str) -> Value:
+    """Emit PRelu with the slopes aligned to the tensor's current channel axis."""
+    shape = [len(p["slope"]) if axis == x.axis(-1) else 1 for axis in range(1, len(x.order))]
+    name = f"{path}/slope_{x.axis(-1)}_{len(x.order)}"
+    return w.node("PRelu", [x.name, w.weight(name, p["slope"].reshape(shape))], x.shape, x.order)
+
+
+def _emit_parameter(w: Writer, layer: Parameter, p: Params, x: Value, path: str) -> Value:
+    """Emit the parameter, broadcast to the batch size of x."""
+    at = x.order.index(0)
+    rows = w.node("Shape", [x.name], (), start=at, end=at + 1)
+    sizes = w.node("Concat", [rows.name, w.integers(*layer.shape)], (), axis=0) if layer.shape else rows
+    return w.node("Expand", [w.weight(f"{path}/value", p["value"]), sizes.name], tuple(layer.shape))
+
+
+def _emit_expand(w: Writer, layer: Expand, p: Params, x: Value, path: str) -> Value:
+    shape = tuple(layer.shape)
+    x = w.restore_order(w.reshape(x, (1,) * (len(shape) - len(x.shape)) + x.shape))
+    return w.node("Expand", [x.name, w.integers(1, *shape)], shape)
+
+
+def _emit_slice(w: Writer, layer: Slice, p: Params, x: Value, path: str) -> Value:
+    start, stop = layer.start, layer.stop
+    if start is None:
+        start = 0 if layer.step > 0 else UNBOUNDED
+    if stop is None:
+        stop = UNBOUNDED if layer.step > 0 else -UNBOUNDED
+    inputs = [x.name, *(w.integers(int(n)) for n in (start, stop, x.axis(layer.axis + 1), layer.step))]
+    return w.node("Slice", inputs, layer.out_shape(x.shape), x.order)
+
+
+def _emit_take(w: Writer, layer: Take, p: Params, x: Value, path: str) -> Value:
+    indices = w.weight(f"{path}/indices", np.array(layer.indices, np.int64))
+    return w.node("Gather", [x.name, indices], layer.out_shape(x.shape), x.order, axis=x.axis(layer.axis + 1))
+
+
+def _emit_pad(w: Writer, layer: Pad, p: Params, x: Value, path: str) -> Value:
+    at = x.axis(layer.axis + 1)
+    pads = [n if axis == at else 0 for n in (layer.before, layer.after) for axis in range(len(x.order))]
+    return w.node("Pad", [x.name, w.integers(*pads), _add_scalar(w, layer.value)], layer.out_shape(x.shape), x.order)
+
+
+def _emit_reduce(w: Writer, layer: Reduce, p: Params, x: Value, path: str) -> Value:
+    reduced = [axis + 1 for axis in layer.axes]
+    remaining = [axis for axis in range(len(x.order)) if axis not in reduced]
+    order = tuple(remaining.index(axis) for axis in x.order if axis in remaining)
+    inputs = [x.name, w.integers(*sorted(x.axis(axis) for axis in reduced))]
+    return w.node(f"Reduce{layer.how.capitalize()}", inputs, layer.out_shape(x.shape), order, keepdims=0)
+
+
+FORMULA_EMITTERS: dict[type[Layer], Emitter] = {
+    Affine: _emit_affine,
+    Clip: _emit_clip,
+    Elementwise: _emit_elementwise,
+    Expand: _emit_expand,
+    HardSwish: _emit_hard_swish,
+    PReLU: _emit_prelu,
+    Pad: _emit_pad,
+    Parameter: _emit_parameter,
+    Power: _emit_power,
+    Reduce: _emit_reduce,
+    Slice: _emit_slice,
+    Take: _emit_take,
+}

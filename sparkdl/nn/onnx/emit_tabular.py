@@ -1,0 +1,117 @@
+"""ONNX emitters for tabular networks: named inputs, feature embeddings and batch ensembles."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.inputs import Inputs
+from sparkdl.nn.layer import Layer, Params
+from sparkdl.nn.layers.batch_ensemble import MemberDense, Members
+from sparkdl.nn.layers.tabular import NUMBERS, TableEmbedding, part_key
+from sparkdl.nn.onnx.common import Value, identity_order
+from sparkdl.nn.onnx.emit import Emitter
+from sparkdl.nn.onnx.writer import Writer
+
+__all__ = ["TABLE_EMITTERS", "emit_tabular_input"]
+
+FLOAT, INT64 = 1, 7  # ONNX element types
+
+
+def emit_tabular_input(w: Writer, shape: Inputs) -> Value:
+    """Concatenate the named features to x (N, width), adding a graph input for each one not in `w.parts`."""
+    for part in shape.parts:
+        if part.name not in w.parts:
+            w.parts[part.name] = w.input(part.name, part.shape, INT64 if part.size else FLOAT)
+    pieces = []
+    for part in shape.parts:
+        x = w.parts[part.name]
+        x = w.node("Cast", [x.name], x.shape, to=FLOAT) if part.size else x
+        pieces.append(w.reshape(x, (part.width,)))
+    return w.concatenate(pieces) if len(pieces) > 1 else pieces[0]
+
+
+def _emit_embedding(w: Writer, layer: TableEmbedding, p: Params, x: Value, path: str) -> Value:
+    parts, embedded = _split_features(w, layer, x), dict[str, Value]()
+    binned = [part.name for part in layer.inputs if part.bins]
+    if binned:
+        embedded = _emit_piecewise_embeddings(w, binned, p[NUMBERS], parts, path)
+    for part in layer.inputs:
+        if part.size:
+            table = p[part_key(part)]["E"]
+            if part.width > 1:  # index 0 is padding
+                table = np.concatenate([np.zeros_like(table[:1]), table[1:]])
+            at = w.node("Cast", [w.reshape(parts[part.name], (part.width,)).name], (part.width,), to=INT64)
+            weight = w.weight(f"{path}/{part_key(part)}", table)
+            y = w.node("Gather", [weight, at.name], (part.width, table.shape[1]), axis=0)
+            if part.width > 1:
+                y = w.node("ReduceSum", [y.name, w.integers(1)], (table.shape[1],), keepdims=0)
+            embedded[part.name] = w.reshape(y, (table.shape[1],))
+        elif not part.bins:
+            embedded[part.name] = w.reshape(parts[part.name], (part.width,))
+    pieces = [embedded[part.name] for part in layer.inputs]
+    return w.concatenate(pieces) if len(pieces) > 1 else pieces[0]
+
+
+def _split_features(w: Writer, layer: TableEmbedding, x: Value) -> dict[str, Value]:
+    """Return the embedding's inputs by name: the graph's own features, or column ranges split from x."""
+    if x.name == w.whole:
+        return w.parts
+    widths = [part.width for part in layer.inputs]
+    pieces = [x]
+    if len(widths) > 1:
+        layouts = [((width,), (0, 1)) for width in widths]
+        pieces = w.outputs("Split", [w.restore_order(x).name, w.integers(*widths)], layouts, axis=1)
+    return {part.name: piece for part, piece in zip(layer.inputs, pieces, strict=True)}
+
+
+def _emit_piecewise_embeddings(
+    w: Writer, names: list[str], p: Params, parts: dict[str, Value], path: str
+) -> dict[str, Value]:
+    """Emit the piecewise-linear embeddings of all binned numeric features, as in `ops.piecewise`.
+
+    For each feature, row 0 of the lookup table is for missing values and row 1 + b for the start of bin b. With the
+    fraction f within the bin and the standardized value z: y = table[1 + b] + f slopes[1 + b] + v + z l.
+    """
+    steps: Array = p["w"]
+    numbers, rows, dim = steps.shape
+    bin_starts = np.zeros((numbers, rows + 1, dim), steps.dtype)
+    bin_starts[:, 0], bin_starts[:, 2:] = steps[:, -1], steps[:, :-1].cumsum(axis=1)
+    slopes = np.concatenate([np.zeros_like(steps[:, :1]), steps], axis=1)
+    both = w.concatenate([w.reshape(parts[name], (1, 2)) for name in names]) if len(names) > 1 else parts[names[0]]
+    both = w.reshape(both, (numbers, 2))
+    column = (numbers, 1), identity_order((numbers, 1))
+    position, z = w.outputs("Split", [both.name], [column, column], axis=2, num_outputs=2)
+    low = w.node("Floor", [position.name], position.shape)
+    f = w.node("Sub", [position.name, low.name], position.shape)
+    first = w.weight(f"{path}/first_rows", 1.0 + np.arange(numbers)[:, None] * (rows + 1))
+    at = w.reshape(w.node("Add", [low.name, first], position.shape), (numbers,))
+    at = w.node("Cast", [at.name], at.shape, to=INT64)
+    shape, flat = (numbers, dim), (numbers * (rows + 1), dim)
+    y, slope = (
+        w.node("Gather", [w.weight(f"{path}/{name}", table.reshape(flat)), at.name], shape, axis=0)
+        for name, table in (("reached", bin_starts + p["v"][:, None]), ("slopes", slopes))
+    )
+    for factor, vector in ((f, slope.name), (z, w.weight(f"{path}/l", p["l"]))):
+        y = w.node("Add", [y.name, w.node("Mul", [factor.name, vector], shape).name], shape)
+    layouts = [((1, dim), identity_order((1, dim)))] * numbers
+    pieces = w.outputs("Split", [y.name], layouts, axis=1, num_outputs=numbers) if numbers > 1 else [y]
+    return {name: w.reshape(piece, (dim,)) for name, piece in zip(names, pieces, strict=True)}
+
+
+def _emit_members(w: Writer, layer: Members, p: Params, x: Value, path: str) -> Value:
+    x = w.reshape(x, (1, *x.shape))
+    return w.node("Mul", [x.name, w.weight(f"{path}/r", p["r"])], layer.out_shape(x.shape[1:]))
+
+
+def _emit_member_dense(w: Writer, layer: MemberDense, p: Params, x: Value, path: str) -> Value:
+    x = w.transpose(x, (1, 0, 2))
+    y = w.node("MatMul", [x.name, w.weight(f"{path}/W", p["W"])], layer.out_shape(x.shape), x.order)
+    return w.node("Add", [y.name, w.weight(f"{path}/b", p["b"][:, None])], y.shape, y.order)
+
+
+TABLE_EMITTERS: dict[type[Layer], Emitter] = {
+    TableEmbedding: _emit_embedding,
+    Members: _emit_members,
+    MemberDense: _emit_member_dense,
+}

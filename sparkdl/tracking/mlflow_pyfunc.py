@@ -1,0 +1,123 @@
+"""MLflow's pyfunc interface to a trained model: its signature, prediction and request parsing."""
+
+from __future__ import annotations
+
+import csv
+import functools
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+
+from sparkdl._typing import Array
+from sparkdl.api import TrainedModel
+from sparkdl.api.inference.scoring import MAX_EXACT_INTEGER, Scorer
+from sparkdl.api.inference.session_zone import find_task_zone, list_zoned_columns, restore_session_zone
+from sparkdl.api.sources import read_rows
+from sparkdl.errors import DataError
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+__all__ = ["MlflowModel", "build_signature", "enable_csv_requests"]
+
+PROBABILITY = "probability"  # name of the inference parameter
+
+
+class MlflowModel:
+    """Adapter through which `mlflow.pyfunc` calls a trained model.
+
+    Args:
+        model: The model to serve.
+    """
+
+    def __init__(self, model: TrainedModel) -> None:
+        self.model = model
+
+    def predict(self, rows: pd.DataFrame | Array, params: Mapping[str, Any] | None = None) -> Array:
+        """Predict labels, probabilities or regression values.
+
+        Args:
+            rows: Raw feature columns, or an array of samples.
+            params: `{"probability": True}` returns class probabilities (N, K) instead of labels.
+
+        Returns:
+            One prediction per row. Skipped rows get None, or NaN in a numeric result.
+
+        Raises:
+            DataError: If a column is missing or a row is invalid.
+        """
+        model, zone = self.model, find_task_zone()
+        if zone is not None and len(rows) and (zoned := list_zoned_columns(model.data)):
+            rows = pa.Table.from_batches(restore_session_zone(b, zoned, zone) for b in read_rows(rows, model.data))
+        if not model.classes or (params or {}).get(PROBABILITY):
+            return model.predict(rows)
+        labels = model.predict_labels(rows)
+        if zone is not None and labels.dtype == object and _choose_label_type(model) == "double":
+            return labels.astype(np.float64)  # spark_udf rejects object arrays for numbers, and turns NaN into null
+        return labels
+
+
+def build_signature(model: TrainedModel) -> Any:
+    """Build the model's `ModelSignature`.
+
+    Inputs have the type "any" and are validated by the scorer. With scalar types, MLflow would reject int64 values for
+    a double column, integers with missing values and timezone-aware timestamps.
+    """
+    from mlflow.models import ModelSignature
+    from mlflow.types import ColSpec, DataType, ParamSchema, ParamSpec, Schema
+    from mlflow.types import schema as types
+
+    output: Any = DataType[_choose_label_type(model)]
+    shape = Scorer(model.model, model.params, model.data).prediction_shape
+    for _ in () if model.classes or shape == (1,) else shape:
+        output = types.Array(output)
+    inputs = Schema([ColSpec(types.AnyType(), name) for name in model.data.scoring_spec.read_columns])
+    return ModelSignature(inputs, Schema([ColSpec(output)]), ParamSchema([ParamSpec(PROBABILITY, "boolean", False)]))
+
+
+@functools.cache
+def enable_csv_requests() -> None:
+    """Make MLflow's scoring server read CSV cells as text for models whose inputs all have the type "any".
+
+    MLflow rejects every CSV request for such a signature and has no hook for parsing, so this wraps its parser.
+    Requests for other signatures go to the original.
+    """
+    from mlflow.exceptions import MlflowException
+    from mlflow.pyfunc import scoring_server
+    from mlflow.types.schema import AnyType
+
+    server: Any = scoring_server
+    if (original := getattr(server, "parse_csv_input", None)) is None:
+        return
+
+    def parse_csv_input(csv_input: Any, schema: Any = None) -> Any:
+        if schema is None or not all(isinstance(dtype, AnyType) for dtype in schema.input_types()):
+            return original(csv_input, schema)
+        try:
+            return _read_csv_as_text(csv_input)
+        except (ValueError, csv.Error) as e:
+            raise MlflowException.invalid_parameter_value(f"The request body is not valid CSV: {e}") from e
+
+    server.parse_csv_input = parse_csv_input
+
+
+def _read_csv_as_text(lines: Iterable[str]) -> pd.DataFrame:
+    """Parse standard CSV without guessing types. Unlike `pandas.read_csv`, reject rows of the wrong length."""
+    import pandas as pd
+
+    header, *rows = [row for row in csv.reader(lines, strict=True) if row] or [[]]
+    for number, row in enumerate(rows, 1):
+        if len(row) != len(header):
+            raise DataError(f"each row must have {len(header)} fields, like the header; row {number} has {len(row)}.")
+    names = [name.removeprefix("\ufeff") for name in header]
+    return pd.DataFrame([[cell or None for cell in row] for row in rows], columns=names, dtype=object)
+
+
+def _choose_label_type(model: TrainedModel) -> str:
+    """Return the MLflow name of the scalar type that `transform` uses for predictions."""
+    if any(type(label) is int and abs(label) > MAX_EXACT_INTEGER for label in model.classes):
+        return "long"
+    names: dict[type, str] = {str: "string", bool: "boolean"}
+    return names.get(type(model.classes[0]), "double") if model.classes else "double"

@@ -1,0 +1,109 @@
+"""Logged MLflow models: signature, bundled code and request handling."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import shutil
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+from typing import Any
+
+import pandas as pd
+import pytest
+
+import sparkdl
+from sparkdl.errors import ConfigError, ModelFormatError
+from sparkdl.nn import Dense
+from sparkdl.tracking.mlflow_model import create_client, package_model
+from sparkdl.tracking.mlflow_pyfunc import build_signature
+from tests.support.scoring import post_to_mlflow
+
+mlflow = pytest.importorskip("mlflow")
+pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore")]  # MLflow's own warnings
+
+CUSTOM_LAYER = """
+from dataclasses import dataclass
+from sparkdl import nn
+
+@dataclass(frozen=True)
+class BundledTanh(nn.Tanh):
+    pass
+"""
+LOAD_WITHOUT_INSTALLATION = """
+import importlib.util, sys
+sys.path.append(sys.argv[1])
+sys.modules["pyspark"] = sys.modules["py4j"] = None
+import mlflow.pyfunc, pandas
+model = mlflow.pyfunc.load_model(sys.argv[2])
+assert sys.modules["sparkdl"].__file__.startswith(sys.argv[2])
+print(model.predict(pandas.DataFrame({"x": [1], "z": [2]}), {"probability": True})[0, 0])
+"""
+
+
+@pytest.fixture(autouse=True)
+def _isolate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "path", [*sys.path])  # MLflow prepends the model's code folder
+    monkeypatch.chdir(tmp_path)
+
+
+def fit(labels: list[Any], net: Any = "mlp", **options: Any) -> sparkdl.TrainedModel:
+    rows = pd.DataFrame({"x": [-1.0, 1.0] * 4, "z": [0, 1] * 4, "y": labels * 4})
+    spec = sparkdl.DataSpec(("x", "z"), "y", handle_invalid="skip")
+    return sparkdl.fit(rows, net, spec, training=sparkdl.Training(epochs=1), workers=1, **options)
+
+
+@pytest.mark.parametrize(
+    ("labels", "loss", "expected"),
+    [
+        (["a", "b"], None, "string"),
+        ([False, True], None, "boolean"),
+        ([1, 2], None, "double"),
+        ([1, 2**60], None, "long"),
+        ([1.0, 2.0], "mse", "double"),
+        ([[1.0, 2.0], [3.0, 4.0]], "mse", "array"),
+    ],
+)
+def test_output_signature_has_the_prediction_type(labels: list[Any], loss: str | None, expected: str) -> None:
+    assert [column["type"] for column in build_signature(fit(labels, loss=loss)).outputs.to_dict()] == [expected]
+
+
+def test_invalid_row_gets_no_class(tmp_path: Path) -> None:
+    model, rows = fit([3, 7]), pd.DataFrame({"x": [1.0, None], "z": [1, 1]})
+    loaded, expected = mlflow.pyfunc.load_model(package_model(model, tmp_path)), [*model.predict_labels([[1, 1]]), None]
+    assert loaded.predict(rows).tolist() == expected
+    assert post_to_mlflow(loaded, rows.to_csv(index=False), "text/csv") == expected
+    with pytest.raises(mlflow.MlflowException, match="must have 2 fields, like the header; row 1 has 1"):
+        post_to_mlflow(loaded, "x,z\n1\n", "text/csv")
+
+
+def test_newer_format_is_rejected(tmp_path: Path) -> None:
+    path = package_model(fit([3, 7]), tmp_path)
+    (manifest,) = path.glob("data/*/mlflow.json")
+    manifest.write_text(json.dumps({"format_version": 99}))
+    with pytest.raises(ModelFormatError, match="99"):
+        mlflow.pyfunc.load_model(path)
+    manifest.unlink()  # as in models logged by version 0.1
+    assert mlflow.pyfunc.load_model(path).predict(pd.DataFrame({"x": [1], "z": [1]}))[0] in (3, 7)
+
+
+def test_model_loads_without_sparkdl_spark_or_the_custom_module(tmp_path: Path) -> None:
+    package = tmp_path / "source" / "bundled_layers"
+    package.mkdir(parents=True)
+    (package / "__init__.py").write_text(CUSTOM_LAYER)
+    (package / "private.txt").write_text("not part of the model")
+    sys.path.append(shutil.make_archive("layers", "zip", package.parent))  # as with --py-files
+    model = fit(["a", "b"], [importlib.import_module("bundled_layers").BundledTanh(), Dense(2)])
+    path = package_model(model, tmp_path)
+    assert "spark" not in (path / "requirements.txt").read_text()
+    assert not [*path.rglob("private.txt")]
+    # -I and -S hide the checkout and its editable installation.
+    command = [sys.executable, "-I", "-S", "-c", LOAD_WITHOUT_INSTALLATION, sysconfig.get_path("purelib"), str(path)]
+    assert float(subprocess.check_output(command, timeout=300)) == pytest.approx(model.predict([[1, 2]])[0, 0])
+
+
+def test_unity_catalog_requires_a_three_level_name() -> None:
+    with pytest.raises(ConfigError, match=r"catalog\.schema\.model; got 'income'"):
+        create_client("databricks-uc", "tracking.mlflow", "income")
