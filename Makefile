@@ -26,7 +26,7 @@ JAVA     := bash scripts/ensure_java.sh
 KERNELS  := $(BIN)/python -m sparkdl.compiled --quiet
 ARCHIVE  := bash scripts/archive_spark.sh || echo "Spark's classes were not archived; it starts without, which is slower." >&2
 NUMPY    := echo "The numerical kernels were not compiled; NumPy computes instead, which is slower." >&2
-TESTED   := fast plot image onnx delta iceberg test
+TESTED   := cloud plot image onnx delta iceberg test
 
 # The JVM announces a module that Spark has it load, which cannot be switched off.
 QUIET_JVM := (trap '' INT; grep --line-buffered -v 'WARNING: Using incubator modules' || true)

@@ -38,7 +38,7 @@ from pyspark.sql import types as T
 from report import Row, arguments, report
 
 import sparkdl
-from sparkdl.api.inference.arrow_function import arrow_function
+from sparkdl.api.inference.arrow_function import create_udf
 from sparkdl.nn import zoo
 
 __all__ = ["main"]
@@ -117,16 +117,16 @@ def constant_function(function: Any, kind: T.StructType) -> Any:
     blank = {T.DoubleType(): 0.0, T.StringType(): ""}
     row = pa.array([{f.name: blank.get(f.dataType, [0.0, 1.0]) for f in kind}])
 
-    def call(*columns: pa.Array) -> pa.Array:
-        return row.take(pa.array(np.zeros(len(columns[0]), np.int32)))
+    def repeat_row(batches: Iterator[tuple[pa.Array, ...]]) -> Iterator[pa.Array]:
+        return (row.take(pa.array(np.zeros(len(columns[0]), np.int32))) for columns in batches)
 
-    return arrow_function(call, kind)
+    return create_udf(repeat_row, kind)
 
 
 def queries(case: Case, df: DataFrame, path: str) -> dict[str, DataFrame]:
     """Ours and theirs, each with its net and without."""
     model, names = case.model, case.model.data.spec.features
-    model.save_onnx(path)
+    model.save_onnx(path, input_dtype="float32")
     udf = partial(
         predict_batch_udf,
         return_type=T.ArrayType(T.FloatType()),
@@ -135,7 +135,7 @@ def queries(case: Case, df: DataFrame, path: str) -> dict[str, DataFrame]:
     )
     predictors = {"theirs": partial(onnx_predictor, path, names)}
     predictors["theirs without"] = partial(constant_predictor, len(model.classes), len(names))
-    with mock.patch("sparkdl.api.inference.scoring.arrow_function", constant_function):
+    with mock.patch("sparkdl.api.inference.spark.create_udf", constant_function):
         without = model.transform(df)
     columns = [F.col(name) for name in names]
     ours = {"ours": model.transform(df), "ours int8": model.quantized().transform(df), "ours without": without}

@@ -345,11 +345,11 @@ def test_nonfinite_gradients_raise_or_are_skipped() -> None:
         ),
         (lambda: ModelParallel(4), 2, r"training\.workers = 2\. Use 4 workers"),
         (lambda: ModelParallel(10), 10, r"needs 10 layers or more, and this net has 9\. Lower it to 9 or less"),
-        (lambda: ModelParallel(2, cuts=("dense_1",)), 2, r"'dense_1' is none\. There are dense_"),
+        (lambda: ModelParallel(2, cuts=("dense_1",)), 2, r"got 'dense_1'\. Did you mean 'dense_"),
         (
             lambda: ModelParallel(3, cuts=("dense_4",)),
             3,
-            r"names 2 layers in their order, .* of 3 stages begin; got dense_4",
+            r"must name 2 layers in network order to make 3 stages; got dense_4",
         ),
         (lambda: ModelParallel(3, cuts=("dense_4", "dense_2")), 3, r"in network order"),
         (lambda: ModelParallel(2, memory_gb=1e-6), 2, r"a worker would need .* GB .* allows 1e-06\. Raise strategy"),
