@@ -17,7 +17,6 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 from sparkdl.errors import InvalidValueError
 
-LOOPBACK, MOST_PORT = "127.0.0.1", 65535
 PATH = "path"  # marks a string as a file or directory path: `Annotated[str, PATH]`
 
 
@@ -130,16 +129,3 @@ def check_fields(obj: Any) -> None:
             other = "" if word is None else f', or "{word}"'
             raise InvalidValueError(f"{type(obj).__name__}({f.name}={value!r}): {f.name} must be {within}{other}.")
         object.__setattr__(obj, f.name, int(value) if within.integer else float(value))
-
-
-def listening_at(setting: bool | int | str) -> tuple[str, int] | None:
-    """Where a server is to listen: (host, port), port 0 for any that is free; None for nowhere.
-
-    setting: true for this machine alone, false, a port of this machine, or "HOST:PORT". Raises ValueError.
-    """
-    if isinstance(setting, bool):
-        return (LOOPBACK, 0) if setting else None
-    host, _, port = str(setting).rpartition(":")
-    if not port.isdecimal() or int(port) > MOST_PORT or (isinstance(setting, str) and not host):
-        raise InvalidValueError(f'true, false, a port up to {MOST_PORT}, or "HOST:PORT"; got {setting!r}')
-    return host.strip("[]") or LOOPBACK, int(port)

@@ -1,7 +1,7 @@
-"""Every public layer, loss, optimizer, schedule, strategy, metric, compressor and topology once, with options.
+"""Test cases for every public layer, loss, optimizer, schedule, strategy, metric, compressor and topology.
 
-The contract tests run over these rows, and meta-tests fail where a public class has none. To add one: a row here.
-Golden files pin what a saved model depends on; after a change that is meant, write them anew: python -m tests.catalogue
+The contract tests run over these rows, and a public class without a row fails test_catalogue.py. After an intended
+change to parameter names or shapes, regenerate the golden file with `python -m tests.catalogue`.
 """
 
 from __future__ import annotations
@@ -69,9 +69,9 @@ GOLDEN = Path(__file__).parent / "golden"
 
 @dataclass(frozen=True)
 class LayerCase:
-    """A layer, the shape of one input sample and, where standard normal numbers do not serve, inputs (rng, shape) -> x.
+    """A layer, its input shape and an optional input generator `(rng, shape) -> x`.
 
-    `discrete` inputs, such as indices, have no gradient; entries equal to `mark` say that something is missing.
+    `discrete` inputs, such as indices, have no gradient. Values equal to `mark` are padding.
     """
 
     id: str
@@ -84,7 +84,7 @@ class LayerCase:
 
 @dataclass(frozen=True)
 class NetworkCase:
-    """A network of the zoo by name, and how many trainable parameters it has for such samples and classes."""
+    """A zoo model and its expected number of trainable parameters for an input shape and class count."""
 
     id: str
     in_shape: nn.Shape
@@ -94,10 +94,7 @@ class NetworkCase:
 
 @dataclass(frozen=True)
 class LossCase:
-    """A loss, the shape of one output sample, and targets (rng, rows) -> y for it.
-
-    The last `constant` outputs of a row are taken as given: no gradient goes there.
-    """
+    """A loss, its output shape and a target generator `(rng, rows) -> y`. The last `constant` outputs are fixed."""
 
     id: str
     loss: nn.Loss
@@ -139,12 +136,12 @@ class StrategyCase:
     strategy: Strategy
 
     def workers(self, readers: int) -> int:
-        """How many workers there must be for so many to read rows."""
+        """Return the number of workers needed for the given number of data readers."""
         return workers_of(self.strategy, readers)
 
 
 def workers_of(strategy: Strategy, readers: int) -> int:
-    """The smallest number of workers of which so many read rows, or more: others serve, or hold further layers."""
+    """Return the fewest workers that give the requested number of data readers, besides servers and later stages."""
     for workers in range(readers, 100):
         with suppress(ConfigError):
             if len(strategy.placement(workers).readers) >= readers:
@@ -154,7 +151,7 @@ def workers_of(strategy: Strategy, readers: int) -> int:
 
 @dataclass(frozen=True)
 class CompressorCase:
-    """A compressor, and whether its messages are right on average."""
+    """A compressor, and whether it is unbiased."""
 
     id: str
     compressor: compress.Compressor
@@ -172,7 +169,7 @@ class TopologyCase:
 
 @dataclass(frozen=True)
 class MetricCase:
-    """A metric with a loss it goes with, the shape of one output sample, and targets (rng, rows) -> y."""
+    """A metric with a compatible loss, an output shape and a target generator `(rng, rows) -> y`."""
 
     id: str
     metric: metrics.Metric
@@ -226,7 +223,7 @@ def _indices(rng: np.random.Generator, shape: nn.Shape) -> nn.Array:
 
 
 def _parts(rng: np.random.Generator, shape: nn.Shape) -> nn.Array:
-    """Samples of _PARTS: numbers among bins, some of them missing, indices, and plain numbers."""
+    """Generate samples for _PARTS: binned numbers with missing values, category indices and plain numbers."""
     n = shape[0]
     places = [np.where(rng.random(n) < 0.3, -1, rng.uniform(0, bins, n)) for bins in (4, 3)]
     (age, gain), z = places, rng.standard_normal((4, n))
@@ -234,12 +231,12 @@ def _parts(rng: np.random.Generator, shape: nn.Shape) -> nn.Array:
 
 
 def _with_gaps(rng: np.random.Generator, shape: nn.Shape) -> nn.Array:
-    """Sequences some of whose steps are 9 throughout."""
+    """Generate sequences in which some steps hold the padding value 9."""
     return np.where(rng.random((*shape[:-1], 1)) < 0.4, 9, rng.standard_normal(shape))
 
 
 def _rows(rng: np.random.Generator, shape: nn.Shape) -> nn.Array:
-    """Rows of _COLUMNS: numbers as they are, indices, and [position, value], -1 and 0 for what is missing."""
+    """Generate rows for _COLUMNS. Binned numbers are [position, value], or [-1, 0] if missing."""
     n = shape[0]
     income = np.stack([rng.uniform(0, 4, n), rng.standard_normal(n)], axis=1)
     income[::3] = -1, 0
@@ -595,7 +592,7 @@ _LISTS = nn.Inputs([nn.Input("price", (1,)), nn.Input("basket", (50,), 100), nn.
 
 
 def _perceptron(inputs: int, *units: int) -> int:
-    """Weights and biases of dense layers."""
+    """Count the weights and biases of an MLP."""
     return sum((a + 1) * b for a, b in zip((inputs, *units), units, strict=False))
 
 
@@ -879,7 +876,7 @@ METRICS = [
 
 
 def golden_layers() -> dict[str, dict[str, list[int]]]:
-    """Row -> parameter name -> shape, in the order of the flat vector: what `golden/layers.json` pins."""
+    """Return the parameter names and shapes of each layer case, as stored in golden/layers.json."""
     layouts = {case.id: nn.Layout(case.layer.specs(case.in_shape)) for case in LAYERS}
     return {name: {key: list(shape) for key, shape in layout.shapes().items()} for name, layout in layouts.items()}
 

@@ -270,14 +270,14 @@ def _build_family(built_in: Mapping[str, type], base: type | None, custom: Custo
     return Named(classes, tag="kind", find_custom=find_custom)
 
 
-def _list_candidates(module: str, qualname: str) -> list[Any]:
+def _list_candidates(module: str, qualname: str) -> list[type]:
     """List the defined classes that a stored name may refer to: the exact match, then namesakes, newest first."""
     exact: Any = sys.modules.get(module)
     for part in qualname.split("."):
         exact = getattr(exact, part, None)
     name = qualname.rpartition(".")[2]
     defined = [cls for base in (Layer, Loss) for cls in _walk_subclasses(base)]
-    namesakes = [cls for cls in defined if (cls.__name__ if module else kind_of(cls)) == name]
+    namesakes = [cls for cls in defined if (cls.__name__ if module else to_snake_case(cls.__name__)) == name]
     namesakes.sort(key=lambda cls: (cls.__module__, cls.__qualname__) != (module, qualname))
     # A user's class must never resolve to a sparkdl class of the same name, even if their module imports that class.
     internal = module.startswith("sparkdl.")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-__all__ = ["Cost", "sums_of_products", "tree"]
+__all__ = ["Cost", "dot_product_cost", "reduction_depth"]
 
 
 @dataclass(frozen=True)
@@ -49,11 +49,11 @@ class Cost:
         )
 
 
-def tree(n: int) -> int:
+def reduction_depth(n: int) -> int:
     """Return ceil(log2(n)), the depth of a tree reduction over `n` terms."""
     return max(n - 1, 0).bit_length()
 
 
-def sums_of_products(outputs: int, terms: int, bias: bool) -> Cost:
+def dot_product_cost(outputs: int, terms: int, bias: bool) -> Cost:
     """Return the arithmetic cost of `outputs` dot products of length `terms`, with an optional bias."""
-    return Cost(outputs * terms, outputs * (2 * terms - (not bias)), 1 + tree(terms + bias))
+    return Cost(outputs * terms, outputs * (2 * terms - (not bias)), 1 + reduction_depth(terms + bias))

@@ -17,7 +17,17 @@ from sparkdl.errors import InvalidTypeError, InvalidValueError
 from sparkdl.nn.layer import Grads
 from sparkdl.ops.matmul import add_matmul, matmul
 
-__all__ = ["Fresh", "Gradients", "Unwanted", "add", "add_product", "fresh", "place", "wanted", "zero_untouched"]
+__all__ = [
+    "Fresh",
+    "FrozenAccumulator",
+    "Gradients",
+    "add",
+    "add_product",
+    "fresh",
+    "get_accumulator",
+    "wanted",
+    "zero_untouched",
+]
 
 
 class Fresh:
@@ -41,7 +51,7 @@ class Fresh:
         return self.array
 
 
-class Unwanted:
+class FrozenAccumulator:
     """The accumulator of a frozen parameter, which discards everything added to it."""
 
     __slots__ = ("like",)
@@ -67,11 +77,11 @@ class Gradients(MutableMapping[str, Any]):
 
     def __getitem__(self, name: str) -> Any:
         accumulator = self.places[name]
-        return accumulator.settled() if isinstance(accumulator, Fresh | Unwanted) else accumulator
+        return accumulator.settled() if isinstance(accumulator, Fresh | FrozenAccumulator) else accumulator
 
     def __setitem__(self, name: str, value: Any) -> None:
         """Allow `g[name] += value`. Raise ValueError if a different array is assigned."""
-        if not isinstance(self.places[name], Unwanted) and value is not self[name]:
+        if not isinstance(self.places[name], FrozenAccumulator) and value is not self[name]:
             raise InvalidValueError(
                 "A layer must accumulate its gradients in place, but it assigned a new array to "
                 f'g["{name}"]. Write g["{name}"] += value.'
@@ -102,20 +112,23 @@ def zero_untouched(g: Grads) -> None:
                 zero_untouched(accumulator)
 
 
-def place(g: Grads, name: str) -> Any:
+def get_accumulator(g: Grads, name: str) -> Any:
     """Return the accumulator of `g[name]` for `add` or `add_product`, without zeroing it."""
     return g.places[name] if isinstance(g, Gradients) else _wrap_accumulator(g[name], fresh=False)
 
 
 def wanted(g: Grads, *names: str) -> bool:
     """Return whether any of the named parameters needs a gradient. With no names, check all of `g`."""
-    accumulators = [place(g, name) for name in names or g]
-    return any(wanted(each) if isinstance(each, Gradients) else not isinstance(each, Unwanted) for each in accumulators)
+    accumulators = [get_accumulator(g, name) for name in names or g]
+    return any(
+        wanted(each) if isinstance(each, Gradients) else not isinstance(each, FrozenAccumulator)
+        for each in accumulators
+    )
 
 
 def add(into: Any, value: Array) -> None:
     """Add `value` to the gradient accumulator `into`, in place."""
-    if isinstance(into, Unwanted):
+    if isinstance(into, FrozenAccumulator):
         return
     if isinstance(into, Fresh) and into.empty:
         np.copyto(into.filled(), value)
@@ -125,7 +138,7 @@ def add(into: Any, value: Array) -> None:
 
 def add_product(into: Any, a: Array, b: Array) -> None:
     """Add `a @ b` to the contiguous accumulator `into`, in place. a is (R, K) and b is (K, C)."""
-    if isinstance(into, Unwanted):
+    if isinstance(into, FrozenAccumulator):
         return
     if isinstance(into, Fresh) and into.empty:
         matmul(a, b, into.filled().reshape(len(a), b.shape[1]))
@@ -142,5 +155,5 @@ def _wrap_accumulator(value: Any, fresh: bool) -> Any:
     if isinstance(value, Mapping):
         return Gradients(value, fresh)
     if not value.flags.writeable:
-        return Unwanted(value)
+        return FrozenAccumulator(value)
     return Fresh(value) if fresh else value

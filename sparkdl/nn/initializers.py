@@ -17,7 +17,6 @@ from sparkdl.nn.layer import Initializer
 
 __all__ = [
     "Constant",
-    "EachPlace",
     "GlorotNormal",
     "GlorotUniform",
     "HeNormal",
@@ -27,8 +26,9 @@ __all__ = [
     "MemberUniform",
     "Ones",
     "Orthogonal",
+    "PerBlock",
+    "PerPosition",
     "RandomNormal",
-    "SideBySide",
     "Signs",
     "Zeros",
     "draw_into",
@@ -202,7 +202,7 @@ class MemberUniform:
 
 
 @dataclass(frozen=True)
-class SideBySide:
+class PerBlock:
     """Initializer for `parts` concatenated matrices, drawn separately so that each has its own fan-out."""
 
     init: Initializer
@@ -213,7 +213,7 @@ class SideBySide:
 
 
 @dataclass(frozen=True)
-class EachPlace:
+class PerPosition:
     """Initializer for shape (H, W, ...) that draws a separate weight for each spatial position."""
 
     init: Initializer

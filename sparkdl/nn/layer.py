@@ -35,9 +35,9 @@ __all__ = [
     "Params",
     "RowSharing",
     "Shape",
+    "add_memory_cost",
     "check_complete",
     "kind_of",
-    "priced",
 ]
 
 Initializer = Callable[[np.random.Generator, Shape], Array]
@@ -218,7 +218,7 @@ class Layer(ABC):
 
     def cost(self, in_shape: Shape) -> Cost:
         """Return the forward cost per sample. The default assumes one operation per output element."""
-        return priced(self, in_shape, Cost(work=math.prod(self.out_shape(in_shape)), depth=1))
+        return add_memory_cost(self, in_shape, Cost(work=math.prod(self.out_shape(in_shape)), depth=1))
 
     def madds(self, in_shape: Shape) -> int:
         """Return the multiply-adds per sample in the forward pass, excluding element-wise operations."""
@@ -239,7 +239,7 @@ def check_complete(cls: type, base: type, constants: tuple[str, ...] = ()) -> No
         )
 
 
-def priced(layer: Layer, in_shape: Shape, operations: Cost) -> Cost:
+def add_memory_cost(layer: Layer, in_shape: Shape, operations: Cost) -> Cost:
     """Add a layer's parameter count and memory traffic (input, parameters, output) to its arithmetic cost."""
     size = sum(math.prod(spec.shape) for spec in layer.specs(in_shape).values())
     moved = math.prod(in_shape) + size + math.prod(layer.out_shape(in_shape))

@@ -7,8 +7,11 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import DTypeLike
 
 from sparkdl._typing import Array
+from sparkdl.errors import ConfigError
+from sparkdl.limits import MAX_PARAMETERS
 from sparkdl.nn.initializers import draw_into
 from sparkdl.nn.layer import Params, ParamSpec
 from sparkdl.ops.int8 import Int8Matrix
@@ -17,7 +20,7 @@ __all__ = ["Constants", "Layout", "Segment", "is_constant"]
 
 
 class Segment(NamedTuple):
-    """One parameter's place in the flat vector: `vec[start:stop].reshape(shape)`."""
+    """The position of one parameter in the flat vector: `vec[start:stop].reshape(shape)`."""
 
     name: str
     start: int
@@ -33,7 +36,7 @@ class Constants(Mapping[str, Any]):
         self._values = {n: value if isinstance(value, Int8Matrix) else np.array(value) for n, value in values.items()}
 
     def __getitem__(self, name: str) -> Any:
-        """An array is a view that cannot be written to."""
+        """Return a frozen parameter as a read-only view or an int8 matrix."""
         value = self._values[name]
         if isinstance(value, Int8Matrix):
             return value
@@ -57,29 +60,42 @@ class Constants(Mapping[str, Any]):
 
 
 class Layout:
-    """The flat vector `[trainable | buffers]`: segments in the order of `specs`, trainable ones first.
+    """Mapping from parameter names to segments of one flat vector, with trainable parameters before buffers.
 
-    `size` counts all entries, `num_trainable` those that an optimizer sees, `trainable_segments` tells them apart.
-    Parameters among the `constants` have no place in it: training neither sends nor changes them.
+    Args:
+        specs: The parameter declarations, in order.
+        constants: Frozen parameters. They are not part of the vector, so training never sends or updates them.
+
+    Attributes:
+        segments: The segments of all parameters in the vector.
+        trainable_segments: The segments that the optimizer updates.
+        size: Length of the vector.
+        num_trainable: Length of its trainable prefix.
     """
 
     def __init__(self, specs: Mapping[str, ParamSpec], constants: Constants | None = None) -> None:
         self.constants = Constants({}) if constants is None else constants
-        moving = ((name, spec) for name, spec in specs.items() if name not in self.constants)
-        ordered = sorted(moving, key=lambda item: not item[1].trainable)  # stable: keeps the layers' order
-        segments, at = [], 0
+        unfrozen = ((name, spec) for name, spec in specs.items() if name not in self.constants)
+        ordered = sorted(unfrozen, key=lambda item: not item[1].trainable)  # stable: keeps the layers' order
+        segments, offset = [], 0
         for name, spec in ordered:
-            stop = at + math.prod(spec.shape)
-            segments.append(Segment(name, at, stop, tuple(spec.shape), spec.trainable))
-            at = stop
+            stop = offset + math.prod(spec.shape)
+            segments.append(Segment(name, offset, stop, tuple(spec.shape), spec.trainable))
+            offset = stop
+        if offset > MAX_PARAMETERS:
+            largest = max(segments, key=lambda s: s.stop - s.start)
+            raise ConfigError(
+                f"A model may have at most {MAX_PARAMETERS:,} parameters; got {offset:,}. Largest: {largest.name} "
+                f"with shape {largest.shape}. Reduce that layer's size (such as model.hidden or model.dim)."
+            )
         self.segments = tuple(segments)
-        self.size = at
+        self.size = offset
         self.trainable_segments = tuple(s for s in segments if s.trainable)
         self.num_trainable = max((s.stop for s in self.trainable_segments), default=0)
         self._specs = dict(ordered)
 
     def resized(self, rows: Mapping[str, int]) -> Layout:
-        """The same parameters, some of them with another number of rows."""
+        """Return a layout in which the parameters named in `rows` have the given number of rows."""
         specs = {
             name: spec._replace(shape=(rows[name], *spec.shape[1:])) if name in rows else spec
             for name, spec in self._specs.items()
@@ -88,49 +104,49 @@ class Layout:
 
     @property
     def count(self) -> int:
-        """Entries of all parameters, the constants among them."""
+        """Total number of parameter values, including frozen ones."""
         return self.size + sum(int(value.size) for value in self.constants.values())
 
     def views(self, vec: Array) -> dict[str, Array]:
-        """Parameter name -> view of vec (at least `size` long; views share its memory)."""
+        """Return each parameter as a view of `vec`, by name. `vec` must have at least `size` elements."""
         return {s.name: vec[s.start : s.stop].reshape(s.shape) for s in self.segments}
 
     def tree(self, vec: Array) -> dict[str, Any]:
-        """The same views nested by layer, `tree["dense_0"]["W"]`, and the constants, as `Layer.forward` takes them."""
-        root = _Node()
+        """Return the views of `vec` and the constants, nested by layer (`tree["dense_0"]["W"]`)."""
+        root = _ParamTree()
         for s in self.segments:
             root.put(s.name, vec[s.start : s.stop].reshape(s.shape))
         for name, value in self.constants.items():
             root.put(name, value).constants |= {name.rpartition("/")[2]}
         return root
 
-    def init(self, rng: np.random.Generator, dtype: Any = np.float32) -> Array:
-        """A new vector with every parameter drawn from its initializer, in the order of the segments."""
+    def init(self, rng: np.random.Generator, dtype: DTypeLike = np.float32) -> Array:
+        """Create a flat vector with every parameter drawn from its initializer, in segment order."""
         vec = np.empty(self.size, dtype)
         for name, view in self.views(vec).items():
             draw_into(view, self._specs[name].init, rng)
         return vec
 
     def shapes(self) -> dict[str, tuple[int, ...]]:
-        """Parameter name -> shape, in vector order; what a golden file pins."""
+        """Return the shape of each parameter by name, in vector order."""
         return {s.name: s.shape for s in self.segments}
 
 
-class _Node(dict[str, Any]):
+class _ParamTree(dict[str, Any]):
     """The parameters of a layer, and which of them are constants."""
 
     constants: frozenset[str] = frozenset()
 
-    def put(self, name: str, value: Array) -> _Node:
-        """Put a value where its name says; returns the parameters of the layer that has it."""
+    def put(self, name: str, value: Array) -> _ParamTree:
+        """Store a value under a slash-separated path, and return the node that holds it."""
         *path, leaf = name.split("/")
         node = self
         for part in path:
-            node = node.setdefault(part, _Node())
+            node = node.setdefault(part, _ParamTree())
         node[leaf] = value
         return node
 
 
 def is_constant(p: Params, *names: str) -> bool:
-    """Whether one of these parameters of a layer is frozen."""
-    return isinstance(p, _Node) and not p.constants.isdisjoint(names)
+    """Return whether any of the named parameters in `p` is frozen."""
+    return isinstance(p, _ParamTree) and not p.constants.isdisjoint(names)

@@ -1,4 +1,4 @@
-"""What a search tries next: distributions of settings, and search algorithms as functions of the trials so far."""
+"""Search spaces and hyperparameter search algorithms."""
 
 from sparkdl.samplers.base import Finished, NextTrial, Sampler, SearchProblem, Trial, Values
 from sparkdl.samplers.evolution import LAYERS_KEY, Evolution

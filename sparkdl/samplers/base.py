@@ -1,4 +1,4 @@
-"""The contract of a search algorithm: which trial comes next, from those that are finished and those that run."""
+"""The Sampler interface, which chooses the next trial from the finished and running ones."""
 
 from __future__ import annotations
 
@@ -9,19 +9,26 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
+from sparkdl.fields import Interval
+from sparkdl.limits import MAX_TRIALS
 from sparkdl.samplers.space import Space
 
-__all__ = ["Finished", "NextTrial", "Sampler", "SearchProblem", "Trial", "Values", "by_cost", "first_new"]
+__all__ = ["Finished", "NextTrial", "Sampler", "SearchProblem", "Trial", "Values", "find_unused_number", "sort_by_cost"]
 
-DRAW = 0  # purpose of the generator that places the values of all trials
+DRAW = 0  # random stream that offsets the quasi-random sequence
+TRIAL_COUNT = {"within": Interval(1, MAX_TRIALS, integer=True)}
 
 Values = Mapping[str, Any]
 
 
 class Trial(NamedTuple):
-    """Settings to be tried: keys of a configuration with their values. None at all are the settings as they are.
+    """One set of hyperparameters to train.
 
-    share: of its epochs, up to which it is trained. source: number and share of the trial whose state it goes on from.
+    Args:
+        number: Trial id.
+        values: Values by configuration key. Empty for the baseline trial.
+        share: Fraction of the total epochs to train up to.
+        source: The `key` of the trial whose checkpoint this one continues from, if any.
     """
 
     number: int
@@ -31,12 +38,12 @@ class Trial(NamedTuple):
 
     @property
     def key(self) -> tuple[int, float]:
-        """Tells it from the other trials, and from itself with other shares."""
+        """The pair (number, share), which identifies one training stage of a trial."""
         return self.number, self.share
 
 
 class Finished(NamedTuple):
-    """A trial with what came of it: less is better, and infinity stands for a failure."""
+    """A finished trial and its cost. Lower is better, and infinity marks a failure."""
 
     trial: Trial
     cost: float
@@ -44,11 +51,14 @@ class Finished(NamedTuple):
 
 @dataclass(frozen=True)
 class SearchProblem:
-    """What a sampler knows of a search.
+    """The information about a search that a sampler receives.
 
-    as_given: whether the settings make a trial as they are, without values from the space. layers: of the network that
-    the search begins with, as a configuration lists them. work: operations of a sample's way through the network with
-    these values, or None where none can be built.
+    Args:
+        space: The search space.
+        seed: Random seed.
+        as_given: Whether the base configuration is complete, so that it can run as a baseline trial.
+        layers: The encoded layers of the initial network, for architecture search.
+        work: Returns the forward operations per sample for given values, or None if they give no valid network.
     """
 
     space: Space
@@ -58,15 +68,15 @@ class SearchProblem:
     work: Callable[[Values], float | None] = field(default=lambda values: 0.0)
 
     def draw(self, number: int) -> Values:
-        """Values for the trial of this number: the same ones whenever it is asked, others for another seed."""
+        """Sample the values of trial `number`. They depend only on the number and the seed."""
         return self.space.values(number, self.rng(DRAW).random(len(self.space.distributions)).tolist())
 
     def values(self, number: int) -> Values:
-        """As `draw`, but none for the first trial, if the settings make one as they are."""
+        """Return the values of trial `number`: none for a baseline trial 0, otherwise sampled ones."""
         return {} if self.as_given and number == 0 else self.draw(number)
 
     def rng(self, *purpose: int) -> np.random.Generator:
-        """A generator for one purpose."""
+        """Create an independent random generator from the search seed and the integers `purpose`."""
         return np.random.default_rng((self.seed, *purpose))
 
 
@@ -74,25 +84,29 @@ NextTrial = Callable[[Sequence[Finished], Collection[Trial]], Trial | None]
 
 
 class Sampler(Protocol):
-    """A frozen description of a search algorithm."""
+    """Interface of hyperparameter search algorithms. Implementations are frozen dataclasses."""
 
     def begin(self, problem: SearchProblem) -> NextTrial:
-        """Returns the function that chooses the next trial, from the finished ones and those that run.
+        """Start a search.
 
-        It returns None where nothing can start at the moment; with no trial running, that is the end. What it returns
-        follows from its arguments alone, so that a search goes on from its records, and does not depend on the number
-        of trials at a time more than the algorithm does.
+        Args:
+            problem: The search space and seed.
 
-        Errors: ValueError where the problem is not one for this algorithm.
+        Returns:
+            A function `(finished, running) -> Trial | None`. None means that no trial can start now, which ends the
+                search if none is running. The result must depend only on the arguments, so that a search can resume.
+
+        Raises:
+            ValueError: If the algorithm does not support the problem.
         """
 
 
-def first_new(count: int, finished: Sequence[Finished], running: Collection[Trial]) -> int | None:
-    """The lowest number below `count` that no trial has yet."""
-    taken = {found.trial.number for found in finished} | {trial.number for trial in running}
+def find_unused_number(count: int, finished: Sequence[Finished], running: Collection[Trial]) -> int | None:
+    """Return the lowest unused trial number below `count`, or None if all are used."""
+    taken = {result.trial.number for result in finished} | {trial.number for trial in running}
     return next((number for number in range(count) if number not in taken), None)
 
 
-def by_cost(finished: Sequence[Finished]) -> list[Finished]:
-    """Those that have not failed, the best first, and of equals the one with the lower number."""
+def sort_by_cost(finished: Sequence[Finished]) -> list[Finished]:
+    """Sort the successful trials from best to worst, breaking ties by trial number."""
     return sorted((f for f in finished if f.cost < math.inf), key=lambda f: (f.cost, f.trial.number))

@@ -1,63 +1,76 @@
-"""Many trials for a few epochs, and the best of them for longer."""
+"""Successive halving: train many trials briefly and only the best ones for longer."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
-from sparkdl.fields import COUNT, Interval, check_fields
-from sparkdl.samplers.base import Finished, NextTrial, SearchProblem, Trial, by_cost, first_new
+from sparkdl.fields import Interval, check_fields
+from sparkdl.limits import MAX_RUNGS, MAX_TRIALS
+from sparkdl.samplers.base import (
+    TRIAL_COUNT,
+    Finished,
+    NextTrial,
+    SearchProblem,
+    Trial,
+    find_unused_number,
+    sort_by_cost,
+)
 
 __all__ = ["SuccessiveHalving"]
 
 
 @dataclass(frozen=True)
 class SuccessiveHalving:
-    """ASHA, asynchronous successive halving (Li et al. 2018, arXiv:1810.05934).
+    """Asynchronous successive halving, or ASHA (Li et al. 2018, arXiv:1810.05934).
 
-    Random settings, `trials` of them, are trained for reduction^(1 - rungs) of their epochs. Whenever a slot is free,
-    a trial among the best 1 / reduction of its rung goes on to the next one, which is `reduction` times as long; where
-    there is none, a new trial starts. No rung is waited for. The first trial has the settings as they are. With 64
-    trials, the defaults take about the epochs of 11 whole trainings, and about 5 trials are trained to the end.
+    Each trial first trains for `reduction ** (1 - rungs)` of its epochs. When a slot is free, a trial in the top `1 /
+    reduction` of its rung is promoted; if there is none, a new trial starts. Trial 0 is the baseline configuration. The
+    defaults cost about 11 full trainings, and about 5 trials run to the end.
+
+    Args:
+        trials: Number of trials.
+        reduction: Factor by which each rung cuts the trials and multiplies the epochs.
+        rungs: Number of rungs, or budget levels.
     """
 
-    trials: int = field(default=64, metadata=COUNT)
-    reduction: int = field(default=4, metadata={"within": Interval(2, float("inf"), "[)", integer=True)})
-    rungs: int = field(default=3, metadata=COUNT)
+    trials: int = field(default=64, metadata=TRIAL_COUNT)
+    reduction: int = field(default=4, metadata={"within": Interval(2, MAX_TRIALS, integer=True)})
+    rungs: int = field(default=3, metadata={"within": Interval(1, MAX_RUNGS, integer=True)})
 
     def __post_init__(self) -> None:
         check_fields(self)
 
     @property
     def shares(self) -> tuple[float, ...]:
-        """Of its epochs, up to which a trial is trained on each rung."""
+        """The fraction of the total epochs that a trial has trained at the end of each rung."""
         return tuple(float(self.reduction) ** (rung + 1 - self.rungs) for rung in range(self.rungs))
 
     def begin(self, problem: SearchProblem) -> NextTrial:
-        """As `Sampler.begin`."""
+        """Return the function that promotes a trial or starts a new one."""
 
         def next_trial(finished: Sequence[Finished], running: Collection[Trial]) -> Trial | None:
-            promoted = self._promoted(finished, running, last=False)
+            promoted = self._find_promotion(finished, running, last=False)
             if promoted is not None:
                 return promoted
-            number = first_new(self.trials, finished, running)
+            number = find_unused_number(self.trials, finished, running)
             if number is not None:
                 return Trial(number, problem.values(number), self.shares[0])
-            return None if running else self._promoted(finished, running, last=True)
+            return None if running else self._find_promotion(finished, running, last=True)
 
         return next_trial
 
-    def _promoted(self, finished: Sequence[Finished], running: Collection[Trial], last: bool) -> Trial | None:
-        """A trial that may go on to the next rung, the highest rung first.
+    def _find_promotion(self, finished: Sequence[Finished], running: Collection[Trial], last: bool) -> Trial | None:
+        """Find a trial to promote, starting from the highest rung.
 
-        last: no further trial will come, and where too few have for one to be promoted, the best one is all the same.
+        If `last` is set, no new trials remain, so each rung promotes at least its best trial.
         """
-        started = {found.trial.key for found in finished} | {trial.key for trial in running}
-        for share, longer in reversed([*zip(self.shares, self.shares[1:], strict=False)]):
-            rung = [found for found in finished if found.trial.share == share]
-            enough = max(len(rung) // self.reduction, int(last))
-            for found in by_cost(rung)[:enough]:
-                number, values, *_ = found.trial
-                if (number, longer) not in started:
-                    return Trial(number, values, longer, found.trial.key)
+        started = {result.trial.key for result in finished} | {trial.key for trial in running}
+        for share, next_share in reversed([*zip(self.shares, self.shares[1:], strict=False)]):
+            rung = [result for result in finished if result.trial.share == share]
+            quota = max(len(rung) // self.reduction, int(last))
+            for result in sort_by_cost(rung)[:quota]:
+                number, values, *_ = result.trial
+                if (number, next_share) not in started:
+                    return Trial(number, values, next_share, result.trial.key)
         return None

@@ -1,34 +1,37 @@
-"""Searches whose trials know nothing of each other."""
+"""Random search and grid search."""
 
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
-from sparkdl.fields import COUNT, check_fields
-from sparkdl.samplers.base import Finished, NextTrial, SearchProblem, Trial, first_new
+from sparkdl.fields import check_fields
+from sparkdl.limits import MAX_TRIALS, check_limit
+from sparkdl.samplers.base import TRIAL_COUNT, Finished, NextTrial, SearchProblem, Trial, find_unused_number
 
 __all__ = ["GridSearch", "RandomSearch"]
 
 
 @dataclass(frozen=True)
 class RandomSearch:
-    """Values from all over the space, `trials` times (Bergstra and Bengio 2012).
+    """Quasi-random search (Bergstra and Bengio 2012). Trial 0 is the baseline configuration.
 
-    The first trial has the settings as they are.
+    Args:
+        trials: Number of trials.
     """
 
-    trials: int = field(default=32, metadata=COUNT)
+    trials: int = field(default=32, metadata=TRIAL_COUNT)
 
     def __post_init__(self) -> None:
         check_fields(self)
 
     def begin(self, problem: SearchProblem) -> NextTrial:
-        """As `Sampler.begin`."""
+        """Return the function that samples the next trial."""
 
         def next_trial(finished: Sequence[Finished], running: Collection[Trial]) -> Trial | None:
-            number = first_new(self.trials, finished, running)
+            number = find_unused_number(self.trials, finished, running)
             return None if number is None else Trial(number, problem.values(number))
 
         return next_trial
@@ -36,20 +39,26 @@ class RandomSearch:
 
 @dataclass(frozen=True)
 class GridSearch:
-    """Every combination of values: all that a list holds, and of a range `points`, its ends among them."""
+    """Exhaustive search over all combinations of values.
 
-    points: int = field(default=3, metadata=COUNT)
+    Args:
+        points: Number of values taken from each range, including its bounds. Lists are used in full.
+    """
+
+    points: int = field(default=3, metadata=TRIAL_COUNT)
 
     def __post_init__(self) -> None:
         check_fields(self)
 
     def begin(self, problem: SearchProblem) -> NextTrial:
-        """As `Sampler.begin`."""
+        """Return the function that proposes the next grid point. Raise ConfigError if the grid is too large."""
         space = problem.space.distributions
-        combinations = list(itertools.product(*(found.spread(self.points) for found in space.values())))
+        axes = [distribution.spread(self.points) for distribution in space.values()]
+        check_limit("The number of grid points in tune.space", math.prod(map(len, axes)), MAX_TRIALS)
+        combinations = list(itertools.product(*axes))
 
         def next_trial(finished: Sequence[Finished], running: Collection[Trial]) -> Trial | None:
-            number = first_new(len(combinations), finished, running)
+            number = find_unused_number(len(combinations), finished, running)
             return None if number is None else Trial(number, dict(zip(space, combinations[number], strict=True)))
 
         return next_trial

@@ -1,4 +1,4 @@
-"""Small changes of a network that is given as the list of its layers, as a configuration has them."""
+"""Random mutations of a network given as a list of encoded layers."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from typing import Any
 
 import numpy as np
 
-__all__ = ["Layers", "mutated"]
+__all__ = ["Layers", "mutate_layers"]
 
 Layers = tuple[Mapping[str, Any], ...]  # {"kind": "dense", "units": 64}, and so on
 Mutation = Callable[[list[dict[str, Any]], np.random.Generator], list[dict[str, Any]] | None]
 
-WIDTHS = ("filters", "units")  # how many outputs a layer has
+WIDTHS = ("filters", "units")  # fields that hold a layer's output width
 FACTORS = (0.5, 0.75, 1.5, 2.0)
 KERNELS = (1, 3, 5, 7)
 RATES = (0.1, 0.2, 0.3, 0.5)
@@ -20,96 +20,96 @@ ACTIVATIONS = ("relu", "gelu", "silu", "elu", "tanh", "leaky_relu")
 FOLLOWERS = (*ACTIVATIONS, "batch_norm", "layer_norm", "group_norm", "dropout", "p_relu", "hard_swish")
 
 
-def mutated(layers: Sequence[Mapping[str, Any] | str], rng: np.random.Generator) -> Layers:
-    """The layers with one change: another width, kernel, activation or dropout, a block twice or not at all.
+def mutate_layers(layers: Sequence[Mapping[str, Any] | str], rng: np.random.Generator) -> Layers:
+    """Apply one random mutation to a width, kernel, activation, dropout rate, normalization or the depth.
 
-    The last layer that has a width stays as it is: it gives the network's outputs. A block is a layer with a width and
-    the activations, normalisations and dropout that follow it. Where nothing can change, the layers come back.
+    Depth changes duplicate or remove a block: a dense or convolutional layer with the activations, normalization and
+    dropout after it. The output width never changes. If no mutation applies, the layers are returned unchanged.
     """
-    tables = [{"kind": layer} if isinstance(layer, str) else dict(layer) for layer in layers]
+    specs = [{"kind": layer} if isinstance(layer, str) else dict(layer) for layer in layers]
     for i in rng.permutation(len(MUTATIONS)):
-        changed = MUTATIONS[i]([dict(table) for table in tables], rng)
+        changed = MUTATIONS[i]([dict(spec) for spec in specs], rng)
         if changed is not None:
             return tuple(changed)
-    return tuple(tables)
+    return tuple(specs)
 
 
-def _hidden(layers: Sequence[Mapping[str, Any]]) -> list[int]:
-    """The places of layers with a width, without the last one."""
-    return [i for i, layer in enumerate(layers) if _width(layer)][:-1]
+def _find_hidden_layers(layers: Sequence[Mapping[str, Any]]) -> list[int]:
+    """Return the indices of the layers that have a width, except the output layer."""
+    return [i for i, layer in enumerate(layers) if _find_width_key(layer)][:-1]
 
 
-def _width(layer: Mapping[str, Any]) -> str | None:
+def _find_width_key(layer: Mapping[str, Any]) -> str | None:
     return next((key for key in WIDTHS if key in layer), None)
 
 
-def _pick(places: Sequence[int], rng: np.random.Generator) -> int | None:
-    return int(rng.choice(places)) if len(places) else None
+def _pick(indices: Sequence[int], rng: np.random.Generator) -> int | None:
+    return int(rng.choice(indices)) if len(indices) else None
 
 
-def _resized(layers: list[dict[str, Any]], rng: np.random.Generator) -> list[dict[str, Any]] | None:
-    place = _pick(_hidden(layers), rng)
-    if place is None:
+def _resize_layer(layers: list[dict[str, Any]], rng: np.random.Generator) -> list[dict[str, Any]] | None:
+    index = _pick(_find_hidden_layers(layers), rng)
+    if index is None:
         return None
-    key = _width(layers[place]) or ""
-    old = layers[place][key]
-    layers[place][key] = max(1, round(old * float(rng.choice(FACTORS)))) if old > 1 else 2
+    key = _find_width_key(layers[index]) or ""
+    old = layers[index][key]
+    layers[index][key] = max(1, round(old * float(rng.choice(FACTORS)))) if old > 1 else 2
     return layers
 
 
-def _other_value(kinds: Callable[[Mapping[str, Any]], bool], key: str, values: Sequence[Any]) -> Mutation:
-    """The change of one key of a layer, chosen by `kinds`, to another of the values."""
+def _build_field_mutation(kinds: Callable[[Mapping[str, Any]], bool], key: str, values: Sequence[Any]) -> Mutation:
+    """Build a mutation that sets `key` to a different one of `values` in a layer that `kinds` accepts."""
 
     def change(layers: list[dict[str, Any]], rng: np.random.Generator) -> list[dict[str, Any]] | None:
-        place = _pick([i for i, layer in enumerate(layers) if kinds(layer)], rng)
-        if place is None:
+        index = _pick([i for i, layer in enumerate(layers) if kinds(layer)], rng)
+        if index is None:
             return None
-        others = [value for value in values if value != layers[place].get(key)]
+        others = [value for value in values if value != layers[index].get(key)]
         value = others[rng.integers(len(others))]
-        layers[place] = {"kind": value} if key == "kind" else layers[place] | {key: value}
+        layers[index] = {"kind": value} if key == "kind" else layers[index] | {key: value}
         return layers
 
     return change
 
 
-def _block(layers: Sequence[Mapping[str, Any]], start: int) -> slice:
+def _find_block(layers: Sequence[Mapping[str, Any]], start: int) -> slice:
     stop = start + 1
     while stop < len(layers) and layers[stop]["kind"] in FOLLOWERS:
         stop += 1
     return slice(start, stop)
 
 
-def _deeper(layers: list[dict[str, Any]], rng: np.random.Generator) -> list[dict[str, Any]] | None:
-    place = _pick(_hidden(layers), rng)
-    if place is None:
+def _duplicate_block(layers: list[dict[str, Any]], rng: np.random.Generator) -> list[dict[str, Any]] | None:
+    index = _pick(_find_hidden_layers(layers), rng)
+    if index is None:
         return None
-    block = _block(layers, place)
+    block = _find_block(layers, index)
     return [*layers[: block.stop], *(dict(layer) for layer in layers[block]), *layers[block.stop :]]
 
 
-def _shallower(layers: list[dict[str, Any]], rng: np.random.Generator) -> list[dict[str, Any]] | None:
-    hidden = _hidden(layers)
+def _remove_block(layers: list[dict[str, Any]], rng: np.random.Generator) -> list[dict[str, Any]] | None:
+    hidden = _find_hidden_layers(layers)
     if len(hidden) < 2:
         return None
-    block = _block(layers, int(rng.choice(hidden)))
+    block = _find_block(layers, int(rng.choice(hidden)))
     return layers[: block.start] + layers[block.stop :]
 
 
-def _normalised(layers: list[dict[str, Any]], rng: np.random.Generator) -> list[dict[str, Any]] | None:
-    """With BatchNorm after a layer that has none, or without the one that it has."""
-    place = _pick(_hidden(layers), rng)
-    if place is None:
+def _toggle_batch_norm(layers: list[dict[str, Any]], rng: np.random.Generator) -> list[dict[str, Any]] | None:
+    """Add or remove the BatchNorm after a random hidden layer."""
+    index = _pick(_find_hidden_layers(layers), rng)
+    if index is None:
         return None
-    there = layers[place + 1]["kind"] == "batch_norm"
-    return [*layers[: place + 1], *([] if there else [{"kind": "batch_norm"}]), *layers[place + 1 + there :]]
+    has_norm = layers[index + 1]["kind"] == "batch_norm"
+    return [*layers[: index + 1], *([] if has_norm else [{"kind": "batch_norm"}]), *layers[index + 1 + has_norm :]]
 
 
 MUTATIONS: tuple[Mutation, ...] = (
-    _resized,
-    _deeper,
-    _shallower,
-    _normalised,
-    _other_value(lambda layer: isinstance(layer.get("kernel"), int), "kernel", KERNELS),
-    _other_value(lambda layer: layer["kind"] in ACTIVATIONS, "kind", ACTIVATIONS),
-    _other_value(lambda layer: layer["kind"] == "dropout", "rate", RATES),
+    _resize_layer,
+    _duplicate_block,
+    _remove_block,
+    _toggle_batch_norm,
+    _build_field_mutation(lambda layer: isinstance(layer.get("kernel"), int), "kernel", KERNELS),
+    _build_field_mutation(lambda layer: layer["kind"] in ACTIVATIONS, "kind", ACTIVATIONS),
+    _build_field_mutation(lambda layer: layer["kind"] == "dropout", "rate", RATES),
 )

@@ -9,24 +9,28 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from sparkdl.errors import InvalidValueError, MissingDependencyError
-from sparkdl.fields import COUNT, check_fields
-from sparkdl.samplers.base import Finished, NextTrial, SearchProblem, Trial, Values, first_new
+from sparkdl.fields import check_fields
+from sparkdl.samplers.base import TRIAL_COUNT, Finished, NextTrial, SearchProblem, Trial, Values, find_unused_number
 from sparkdl.samplers.space import Distribution, Integers, LogIntegers, LogUniform, OneOf, Uniform
 
 __all__ = ["OptunaSearch"]
 
-NUMBER = "sparkdl_trial"  # attribute of an Optuna trial: the number that it has here
+NUMBER = "sparkdl_trial"  # the Optuna user attribute that stores sparkdl's trial number
 
 
 @dataclass(frozen=True)
 class OptunaSearch:
-    """Values that a sampler of Optuna suggests: Parzen estimators by default (Akiba et al. 2019, arXiv:1907.10902).
+    """Search with an Optuna sampler (Akiba et al. 2019). Requires the `optuna` extra.
 
-    sampler: the name of a class in `optuna.samplers`; options: its arguments. storage: the URL of a database, such as
-    "sqlite:///search.db", where Optuna's own tools find the trials under the name `study`; None keeps them in memory.
+    Args:
+        trials: Number of trials.
+        sampler: Name of a class in `optuna.samplers`.
+        options: Keyword arguments for that class.
+        storage: Database URL for the study, such as "sqlite:///search.db". None keeps the study in memory.
+        study: Name of the study.
     """
 
-    trials: int = field(default=32, metadata=COUNT)
+    trials: int = field(default=32, metadata=TRIAL_COUNT)
     sampler: str = "TPESampler"
     options: Mapping[str, bool | int | float | str] = field(default_factory=dict)
     storage: str | None = None
@@ -36,97 +40,99 @@ class OptunaSearch:
         check_fields(self)
 
     def begin(self, problem: SearchProblem) -> NextTrial:
-        """As `Sampler.begin`. Errors: ImportError naming the extra where Optuna is missing."""
+        """Create the study and return the function that asks it for trials. Requires Optuna."""
         try:
             import optuna
         except ImportError as e:
             raise MissingDependencyError("OptunaSearch needs Optuna: pip install 'sparkdl-train[optuna]'.") from e
-        found = getattr(optuna.samplers, self.sampler, None)
-        if not (isinstance(found, type) and issubclass(found, optuna.samplers.BaseSampler)):
+        sampler_class = getattr(optuna.samplers, self.sampler, None)
+        if not (isinstance(sampler_class, type) and issubclass(sampler_class, optuna.samplers.BaseSampler)):
             known = [name for name in dir(optuna.samplers) if name.endswith("Sampler") and name != "BaseSampler"]
-            raise InvalidValueError(f"sampler is one of {', '.join(known)}; got {self.sampler!r}.")
+            raise InvalidValueError(f"sampler must be one of {', '.join(known)}; got {self.sampler!r}.")
         try:
-            sampler = found(**{"seed": problem.seed, **self.options})
+            sampler = sampler_class(**{"seed": problem.seed, **self.options})
         except TypeError as e:
-            raise InvalidValueError(f"options are the arguments of {self.sampler}: {e}") from e
-        loud = optuna.logging.get_verbosity()
-        optuna.logging.set_verbosity(optuna.logging.WARNING)  # it tells that there is a study
+            raise InvalidValueError(f"options must be arguments of {self.sampler}: {e}") from e
+        verbosity = optuna.logging.get_verbosity()
+        optuna.logging.set_verbosity(optuna.logging.WARNING)  # silences the "study created" message
         try:
             study = optuna.create_study(
                 storage=self.storage, study_name=self.study, sampler=sampler, load_if_exists=self.storage is not None
             )
         finally:
-            optuna.logging.set_verbosity(loud)
-        return _Asking(study, problem, self.trials)
+            optuna.logging.set_verbosity(verbosity)
+        return _StudyAdapter(study, problem, self.trials)
 
 
-class _Asking:
-    """Asks a study for trials, and tells it first what came of the earlier ones."""
+class _StudyAdapter:
+    """Adapter that reports finished trials to an Optuna study and then asks it for the next trial."""
 
     def __init__(self, study: Any, problem: SearchProblem, trials: int) -> None:
         self.study, self.trials = study, trials
         self.space = problem.space.distributions
-        self.distributions = {key: _distribution(found) for key, found in self.space.items()}
-        self.asked: dict[int, int] = {}  # our numbers -> Optuna's
-        self.told: set[int] = set()
+        self.distributions = {key: _convert_distribution(distribution) for key, distribution in self.space.items()}
+        self.optuna_numbers: dict[int, int] = {}  # our numbers -> Optuna's
+        self.reported: set[int] = set()
 
     def __call__(self, finished: Sequence[Finished], running: Collection[Trial]) -> Trial | None:
-        for found in finished:
-            if found.trial.number not in self.told:
-                self.told.add(found.trial.number)
-                self._tell(found)
-        number = first_new(self.trials, finished, running)
+        for result in finished:
+            if result.trial.number not in self.reported:
+                self.reported.add(result.trial.number)
+                self._tell(result)
+        number = find_unused_number(self.trials, finished, running)
         if number is None:
             return None
         trial = self.study.ask(self.distributions)
         trial.set_user_attr(NUMBER, number)
-        self.asked[number] = trial.number
-        return Trial(number, {key: _value(found, trial.params[key]) for key, found in self.space.items()})
+        self.optuna_numbers[number] = trial.number
+        return Trial(number, {key: _decode_param(dist, trial.params[key]) for key, dist in self.space.items()})
 
-    def _tell(self, found: Finished) -> None:
+    def _tell(self, result: Finished) -> None:
         from optuna.trial import TrialState, create_trial
 
-        failed, number = math.isinf(found.cost), found.trial.number
-        outcome = {"state": TrialState.FAIL} if failed else {"values": found.cost}
-        if number in self.asked:
-            self.study.tell(self.asked[number], **outcome)
+        failed, number = math.isinf(result.cost), result.trial.number
+        outcome = {"state": TrialState.FAIL} if failed else {"values": result.cost}
+        if number in self.optuna_numbers:
+            self.study.tell(self.optuna_numbers[number], **outcome)
             return
-        params = self._params(found.trial.values)  # of a search that goes on; its storage may know the trial
-        same = [t for t in self.study.trials if t.user_attrs.get(NUMBER) == number and t.params == params]
-        if not same:
+        params = self._encode_params(result.trial.values)  # after a resume, the storage may already hold this trial
+        stored = [t for t in self.study.trials if t.user_attrs.get(NUMBER) == number and t.params == params]
+        if not stored:
             state = TrialState.FAIL if failed else TrialState.COMPLETE
-            value, about = None if failed else found.cost, {NUMBER: number}
+            value, attributes = None if failed else result.cost, {NUMBER: number}
             self.study.add_trial(
                 create_trial(
-                    state=state, value=value, params=params, distributions=self.distributions, user_attrs=about
+                    state=state, value=value, params=params, distributions=self.distributions, user_attrs=attributes
                 )
             )
-        elif not same[-1].state.is_finished():
-            self.study.tell(same[-1].number, **outcome)
+        elif not stored[-1].state.is_finished():
+            self.study.tell(stored[-1].number, **outcome)
 
-    def _params(self, values: Values) -> dict[str, Any]:
-        """Our values as Optuna has them."""
+    def _encode_params(self, values: Values) -> dict[str, Any]:
+        """Convert a trial's values to Optuna params."""
         return {
-            key: _choices(found)[found.values.index(values[key])] if isinstance(found, OneOf) else values[key]
-            for key, found in self.space.items()
+            key: _encode_choices(distribution)[distribution.values.index(values[key])]
+            if isinstance(distribution, OneOf)
+            else values[key]
+            for key, distribution in self.space.items()
         }
 
 
-def _distribution(found: Distribution) -> Any:
+def _convert_distribution(distribution: Distribution) -> Any:
     from optuna.distributions import CategoricalDistribution, FloatDistribution, IntDistribution
 
-    if isinstance(found, OneOf):
-        return CategoricalDistribution(_choices(found))
-    assert isinstance(found, Uniform | LogUniform | Integers | LogIntegers)
-    kind = IntDistribution if isinstance(found, Integers | LogIntegers) else FloatDistribution
-    return kind(found.low, found.high, log=found.log)
+    if isinstance(distribution, OneOf):
+        return CategoricalDistribution(_encode_choices(distribution))
+    assert isinstance(distribution, Uniform | LogUniform | Integers | LogIntegers)
+    kind = IntDistribution if isinstance(distribution, Integers | LogIntegers) else FloatDistribution
+    return kind(distribution.low, distribution.high, log=distribution.log)
 
 
-def _choices(found: OneOf) -> list[Any]:
-    """The values as Optuna takes them: lists and tables as text."""
+def _encode_choices(distribution: OneOf) -> list[Any]:
+    """Convert choices to the scalars that Optuna accepts, encoding lists and dicts as JSON."""
     plain = (type(None), bool, int, float, str)
-    return [value if isinstance(value, plain) else json.dumps(value) for value in found.values]
+    return [value if isinstance(value, plain) else json.dumps(value) for value in distribution.values]
 
 
-def _value(found: Distribution, param: Any) -> Any:
-    return found.values[_choices(found).index(param)] if isinstance(found, OneOf) else param
+def _decode_param(distribution: Distribution, param: Any) -> Any:
+    return distribution.values[_encode_choices(distribution).index(param)] if isinstance(distribution, OneOf) else param

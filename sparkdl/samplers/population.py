@@ -1,38 +1,40 @@
-"""Settings that change while networks are trained."""
+"""Population-based training, which adapts hyperparameters during training."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
 import numpy as np
 
-from sparkdl.fields import COUNT, UNIT, Interval, check_fields
-from sparkdl.samplers.base import Finished, NextTrial, SearchProblem, Trial, Values, by_cost
+from sparkdl.fields import UNIT, Interval, check_fields
+from sparkdl.limits import MAX_TRIALS
+from sparkdl.samplers.base import TRIAL_COUNT, Finished, NextTrial, SearchProblem, Trial, Values, sort_by_cost
 
 __all__ = ["PopulationBased"]
 
-EXPLORE = 1  # purpose of the generator that changes settings
-FACTORS = (0.8, 1.2)  # of the paper
+EXPLORE = 1  # random stream for perturbations
+FACTORS = (0.8, 1.2)  # perturbation factors from the paper
 
 
 @dataclass(frozen=True)
 class PopulationBased:
     """Population-based training (Jaderberg et al. 2017, arXiv:1711.09846).
 
-    So many `members` are trained side by side, in `steps` steps. After each step, those among the worst quarter
-    (`quantile`) take over weights, optimizer state and settings of a member among the best quarter, and change the
-    settings: a number is drawn anew with the probability `resample`, else multiplied by 0.8 or 1.2. Integers and lists
-    of values, which may shape the network, are taken over as they are.
+    After each round, the worst members copy the weights, optimizer state and hyperparameters of one of the best, then
+    perturb the continuous hyperparameters. Integers and choices may define the architecture, so they are copied
+    unchanged. Rounds are synchronous, which makes the result independent of the number of slots.
 
-    What comes out is a course of settings, which suits one training. All members wait for the end of a step, so that
-    the same seed gives the same members whatever the number of slots.
+    Args:
+        members: Population size.
+        steps: Number of rounds into which the epochs are divided.
+        quantile: Fraction of members that count as the best, and as the worst.
+        resample: Probability of resampling a value instead of multiplying it by 0.8 or 1.2.
     """
 
-    members: int = field(default=8, metadata={"within": Interval(2, math.inf, "[)", integer=True)})
-    steps: int = field(default=8, metadata=COUNT)
+    members: int = field(default=8, metadata={"within": Interval(2, MAX_TRIALS, integer=True)})
+    steps: int = field(default=8, metadata=TRIAL_COUNT)
     quantile: float = field(default=0.25, metadata={"within": Interval(0, 0.5, "(]")})
     resample: float = field(default=0.25, metadata=UNIT)
 
@@ -40,44 +42,48 @@ class PopulationBased:
         check_fields(self)
 
     def begin(self, problem: SearchProblem) -> NextTrial:
-        """As `Sampler.begin`."""
+        """Return the function that schedules the next member's next round."""
         return partial(self._next_trial, problem)
 
     def _next_trial(
         self, problem: SearchProblem, finished: Sequence[Finished], running: Collection[Trial]
     ) -> Trial | None:
-        started = {found.trial.key for found in finished} | {trial.key for trial in running}
+        started = {result.trial.key for result in finished} | {trial.key for trial in running}
         for step in range(1, self.steps + 1):
             share = step / self.steps
             missing = [number for number in range(self.members) if (number, share) not in started]
             if missing and step == 1:
                 return Trial(missing[0], problem.draw(missing[0]), share)
             if missing:
-                before = [found for found in finished if found.trial.share == (step - 1) / self.steps]
-                return self._continued(problem, missing[0], step, before) if len(before) == self.members else None
+                before = [result for result in finished if result.trial.share == (step - 1) / self.steps]
+                return self._continue_member(problem, missing[0], step, before) if len(before) == self.members else None
         return None
 
-    def _continued(self, problem: SearchProblem, number: int, step: int, before: Sequence[Finished]) -> Trial | None:
-        """The next step of a member, from its own state or that of a better one."""
-        ranked = by_cost(before)
+    def _continue_member(
+        self, problem: SearchProblem, number: int, step: int, before: Sequence[Finished]
+    ) -> Trial | None:
+        """Create a member's next round, from its own checkpoint or from a better member's."""
+        ranked = sort_by_cost(before)
         if not ranked:  # all have failed
             return None
         count = max(1, int(self.quantile * self.members))
-        place = next((i for i, found in enumerate(ranked) if found.trial.number == number), self.members)
+        rank = next((i for i, result in enumerate(ranked) if result.trial.number == number), self.members)
         share = step / self.steps
-        if place < self.members - count:
-            trial = ranked[place].trial
+        if rank < self.members - count:
+            trial = ranked[rank].trial
             return Trial(number, trial.values, share, trial.key)
         rng = problem.rng(EXPLORE, number, step)
         best = ranked[:count]
         trial = best[rng.integers(len(best))].trial
-        return Trial(number, self._explored(problem, trial.values, rng), share, trial.key)
+        return Trial(number, self._perturb(problem, trial.values, rng), share, trial.key)
 
-    def _explored(self, problem: SearchProblem, values: Values, rng: np.random.Generator) -> Values:
+    def _perturb(self, problem: SearchProblem, values: Values, rng: np.random.Generator) -> Values:
         changed = dict(values)
-        for key, found in problem.space.distributions.items():
-            if found.continuous:
-                anew, u, more = rng.random(3)
-                factor = FACTORS[int(more * len(FACTORS))]
-                changed[key] = found.at(u) if anew < self.resample else found.scaled(values[key], factor)
+        for key, distribution in problem.space.distributions.items():
+            if distribution.continuous:
+                resample_draw, u, factor_draw = rng.random(3)
+                factor = FACTORS[int(factor_draw * len(FACTORS))]
+                changed[key] = (
+                    distribution.at(u) if resample_draw < self.resample else distribution.scaled(values[key], factor)
+                )
         return changed

@@ -1,4 +1,4 @@
-"""The names under which a configuration finds search algorithms."""
+"""Search algorithms by their configuration names."""
 
 from __future__ import annotations
 

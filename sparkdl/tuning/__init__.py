@@ -1,4 +1,4 @@
-"""Searches for good settings, ensembles and distillation: many fits on one spool of the data."""
+"""Hyperparameter search, ensembles and knowledge distillation."""
 
 from sparkdl.samplers import (
     Evolution,
@@ -13,7 +13,7 @@ from sparkdl.samplers import (
     SuccessiveHalving,
     Uniform,
 )
-from sparkdl.tuning.distilling import Distilled, distill
+from sparkdl.tuning.distillation import Distilled, distill
 from sparkdl.tuning.ensembles import ensemble
 from sparkdl.tuning.results import Search
 from sparkdl.tuning.search import fit_ensemble, run_search, search

@@ -1,4 +1,4 @@
-"""Several trained networks as one model, whose predictions are the means of theirs."""
+"""Combine trained models into one model that averages their predictions."""
 
 from __future__ import annotations
 
@@ -30,56 +30,61 @@ from sparkdl.nn import (
 from sparkdl.nn.layer import kind_of
 from sparkdl.train import History
 
-__all__ = ["ensemble", "same_samples"]
+__all__ = ["ensemble", "have_same_encoding"]
 
 
 def ensemble(models: Sequence[TrainedModel]) -> TrainedModel:
-    """One model that predicts the mean of what these predict: of probabilities, or of values.
+    """Combine trained models into one that averages their probabilities or regression values.
 
-    It is a network like any other, in which theirs stand side by side, and is scored, evaluated, saved and loaded as
-    such. The models must take the same features, prepared in the same way, as those do that one search or
-    `fit_ensemble` has trained. `loss` in its figures is the mean of the members' losses.
+    Args:
+        models: Models with the same features, preprocessing, classes and type of loss, such as those from one search.
 
-    Errors: ConfigError where they do not go together.
+    Returns:
+        An ordinary model that can be scored, evaluated and saved. Its reported loss is the mean of the members' losses.
+
+    Raises:
+        ConfigError: If there are no models, or they are incompatible.
     """
     if not models:
-        raise ConfigError("An ensemble has at least one model; got none.")
+        raise ConfigError("An ensemble needs at least one model; got none.")
     first = models[0]
-    losses = [_inner(model.model.loss) for model in models]
+    losses = [_unwrap_member_loss(model.model.loss) for model in models]
     plain = [plain_loss(loss) for loss in losses]
     for i, model in enumerate(models):
-        if not same_samples(model.data, first.data) or type(plain[i]) is not type(plain[0]):
+        if not have_same_encoding(model.data, first.data) or type(plain[i]) is not type(plain[0]):
             raise ConfigError(
-                f"Models of an ensemble have the same features, preparation, classes and kind of loss; model {i} "
+                f"Ensemble members must have the same features, preprocessing, classes and loss type; model {i} "
                 "differs from the first. Train them together, by fit_ensemble or in one search."
             )
-    nets, shape = _of_one_shape([model.model for model in models], losses[0])
-    joined = Concat([Sequential((net, *_in_units_of(losses[0], loss))) for net, loss in zip(nets, losses, strict=True)])
-    whole = Model(
-        Sequential((joined, *_members(len(nets), shape, models))), MemberMean(losses[0]), first.model.in_shape
+    nets, shape = _align_outputs([model.model for model in models], losses[0])
+    joined = Concat(
+        [Sequential((net, *_build_rescaling(losses[0], loss))) for net, loss in zip(nets, losses, strict=True)]
     )
-    params = np.empty(whole.layout.size, first.params.dtype)
-    views = whole.layout.views(params)
+    combined = Model(
+        Sequential((joined, *_build_member_axis(len(nets), shape, models))), MemberMean(losses[0]), first.model.in_shape
+    )
+    params = np.empty(combined.layout.size, first.params.dtype)
+    views = combined.layout.views(params)
     for i, (member, model) in enumerate(zip(nets, models, strict=True)):
         inner = "" if member is model.model.net else f"{kind_of(type(model.model.net))}_0/"
         for name, values in model.model.layout.views(model.params).items():
             views[f"concat_0/sequential_{i}/{kind_of(type(member))}_0/{inner}{name}"][...] = values
-    return TrainedModel(whole, params, first.data, first.metrics, History(), updates=sum(m.updates for m in models))
+    return TrainedModel(combined, params, first.data, first.metrics, History(), updates=sum(m.updates for m in models))
 
 
-def same_samples(a: DataInfo, b: DataInfo) -> bool:
-    """Whether models for these data take the same samples and tell the same classes."""
+def have_same_encoding(a: DataInfo, b: DataInfo) -> bool:
+    """Return whether two datasets have the same features, preprocessing, target shape and classes."""
     same = (a.shape, a.target_shape, a.labels, a.spec.features) == (b.shape, b.target_shape, b.labels, b.spec.features)
     return same and a.preprocess.to_json() == b.preprocess.to_json()
 
 
-def _inner(loss: Loss) -> Loss:
-    """The loss of one member, where the model is an ensemble itself."""
+def _unwrap_member_loss(loss: Loss) -> Loss:
+    """Unwrap `MemberMean`, in case the model is itself an ensemble."""
     return loss.loss if isinstance(loss, MemberMean) else loss
 
 
-def _in_units_of(first: Loss, other: Loss) -> tuple[Layer, ...]:
-    """What turns the outputs of one network into those of the first, where they are standardised differently."""
+def _build_rescaling(first: Loss, other: Loss) -> tuple[Layer, ...]:
+    """Return the layers that rescale outputs from the target standardization of `other` to that of `first`."""
     (m, s), (mean, std) = (
         (loss.mean, loss.std) if isinstance(loss, Standardized) else ((0.0,), (1.0,)) for loss in (first, other)
     )
@@ -87,30 +92,30 @@ def _in_units_of(first: Loss, other: Loss) -> tuple[Layer, ...]:
         return ()
     if len(m) != 1 or len(mean) != 1:
         raise ConfigError(
-            "Models of an ensemble with several targets have these standardised alike. Train them together, by "
+            "Ensemble members with several targets must standardize them identically. Train them together, by "
             "fit_ensemble or in one search, or with data.standardize_target = false."
         )
     return (Affine(std[0] / s[0], (mean[0] - m[0]) / s[0]),)
 
 
-def _of_one_shape(models: Sequence[Model], loss: Loss) -> tuple[list[Layer], Shape]:
-    """The networks, and the shape of their outputs. Where shapes differ, networks with members give their mean."""
+def _align_outputs(models: Sequence[Model], loss: Loss) -> tuple[list[Layer], Shape]:
+    """Return the networks and a common output shape, averaging nested ensembles if the shapes differ."""
     if len({model.out_shape for model in models}) == 1:
         return [model.net for model in models], models[0].out_shape
     if loss.target == "values" and loss.from_logits:
-        raise ConfigError(f"Networks with other numbers of members do not go together under {type(loss).__name__}.")
-    # softmax(log p) = p: the logarithm of the mean probabilities is as good as logits.
+        raise ConfigError(f"Ensembles with different member counts cannot be combined under {type(loss).__name__}.")
+    # softmax(log p) = p: the logarithm of the mean probabilities can serve as logits.
     mean = (Softmax(), Reduce("mean", (0,)), Log()) if loss.from_logits else (Reduce("mean", (0,)),)
     nets = [Sequential((m.net, *mean)) if isinstance(m.loss, MemberMean) else m.net for m in models]
     return nets, nets[0].out_shape(models[0].in_shape)
 
 
-def _members(count: int, shape: Shape, models: Sequence[TrainedModel]) -> list[Layer]:
-    """From outputs joined along the last axis to one entry a member, (members, ...)."""
+def _build_member_axis(count: int, shape: Shape, models: Sequence[TrainedModel]) -> list[Layer]:
+    """Return the layers that reshape concatenated member outputs to (members, ...)."""
     *outer, last = shape
     layers: list[Layer] = [Reshape((*outer, count, last))]
     if outer:
         layers.append(Permute((len(outer), *range(len(outer)), len(outer) + 1)))
     if len({model.model.out_shape for model in models}) == 1 and isinstance(models[0].model.loss, MemberMean):
-        layers.append(Reshape((count * math.prod(shape[:1]), *shape[1:])))  # members of members
+        layers.append(Reshape((count * math.prod(shape[:1]), *shape[1:])))  # flatten nested ensembles
     return layers

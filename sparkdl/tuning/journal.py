@@ -1,8 +1,8 @@
-"""What a search has found so far, in a folder from which it goes on.
+"""The on-disk journal from which a search resumes.
 
-search.json        settings of the search, and a record of each job that has ended
-states/KEY/        the checkpoint of a trial that may go on, until the search is over
-best/KEY/          weights and history of the best trials
+search.json   search settings and one record per finished trial stage
+states/KEY/   checkpoints of trials that may be continued; deleted when the search ends
+best/KEY/     weights and history of the best trials
 """
 
 from __future__ import annotations
@@ -13,15 +13,17 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
+from sparkdl._compat import check_format_version, resolve_key
 from sparkdl.config.settings import differences
-from sparkdl.errors import ConfigError, InvalidValueError, ModelFormatError
+from sparkdl.credentials import redact
+from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.samplers import Trial
-from sparkdl.storage.files import Files
+from sparkdl.storage.files import Files, list_folder
 from sparkdl.storage.folders import publish_folder
 from sparkdl.storage.records import read_sealed, sealed
 from sparkdl.tuning.trial_job import StateFiles
 
-__all__ = ["Journal", "TrialRecord", "ranked"]
+__all__ = ["Journal", "TrialRecord", "rank_records"]
 
 FORMAT_VERSION = 1
 SEARCH, STATES, BEST = "search.json", "states", "best"
@@ -29,10 +31,19 @@ SEARCH, STATES, BEST = "search.json", "states", "best"
 
 @dataclass(frozen=True)
 class TrialRecord:
-    """A trial, trained up to a share of its epochs; of one that failed, `error` says why.
+    """The result of training a trial up to a given fraction of its epochs.
 
-    score: the best value of the figure `monitor`, reached in epoch `best`, and figures all those of that epoch. last:
-    its value in the last one. epochs: that are behind the trial, of `total`. seconds: of this job alone.
+    Args:
+        trial: The trial and its hyperparameters.
+        monitor: Name of the metric that ranks trials.
+        score: Best value of that metric, or None if the trial failed.
+        best: Epoch of the best value, counted from 1.
+        last: The metric's value in the last epoch.
+        epochs: Number of epochs completed.
+        total: Number of epochs in a full training.
+        seconds: Duration of this stage.
+        figures: All metrics of the best epoch.
+        error: The error message if the trial failed.
     """
 
     trial: Trial
@@ -47,55 +58,61 @@ class TrialRecord:
     error: str | None = None
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values."""
+        """Convert the record to JSON-compatible data."""
         return {**asdict(self), "trial": dict(self.trial._asdict())}
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> TrialRecord:
+        """Rebuild a record from the output of `to_json`."""
         number, values, share, source = (data["trial"][name] for name in Trial._fields)
         return cls(**{**data, "trial": Trial(number, values, share, source and (source[0], source[1]))})
 
 
 class Journal:
-    """The records of a search. Each is whole on the disk before the search relies on it.
+    """Durable record of a search's trials. Only one process may write to it at a time.
 
-    about: flat settings; a folder with the records of a search that had others is refused. Only one job may write.
+    Args:
+        files: The file system.
+        folder: The journal's directory. Existing records are loaded.
+        about: The search's settings by dotted key, which must match those of existing records.
 
-    Errors: ConfigError for the folder of another search, ModelFormatError for records that are damaged.
+    Raises:
+        ConfigError: If the directory belongs to a different search.
+        ModelFormatError: If the journal is corrupt or was written by a newer release.
     """
 
     def __init__(self, files: Files, folder: str, about: Mapping[str, Any]) -> None:
-        self._files, self._folder, self._about = files, folder, about
-        self._kept: dict[tuple[int, float], Mapping[str, bytes]] = {}
+        self._files, self._folder, self._settings = files, folder, redact(about)
+        self._best_files: dict[tuple[int, float], Mapping[str, bytes]] = {}
         self.records = self._read()
 
     def add(self, record: TrialRecord, state: StateFiles | None = None) -> None:
-        """Keep a record, and first of all the state that the trial may go on from."""
+        """Append a record, after first saving the trial's checkpoint `state` if there is one."""
         if state is not None:
             self._publish(STATES, record.trial, state)
         self.records.append(record)
         records = [record.to_json() for record in self.records]
-        text = {"format_version": FORMAT_VERSION, "about": dict(self._about), "records": records}
+        text = {"format_version": FORMAT_VERSION, "about": dict(self._settings), "records": records}
         self._files.write_bytes(posixpath.join(self._folder, SEARCH), sealed(text, nan=True))
 
     def state(self, source: tuple[int, float] | None) -> StateFiles | None:
-        """The files that a trial goes on from; None where there are none, so that it begins anew."""
-        return None if source is None else self._contents(STATES, source)
+        """Read the checkpoint files of the trial stage `source`. Return None if there are none."""
+        return None if source is None else self._read_folder(STATES, source)
 
-    def keep(self, trial: Trial, contents: Mapping[str, bytes]) -> None:
-        """Keep the files of a trial that is among the best; to be done before its record is added."""
+    def save_best(self, trial: Trial, contents: Mapping[str, bytes]) -> None:
+        """Save the weights and history of one of the best trials. Call this before adding its record."""
         self._publish(BEST, trial, contents)
-        self._kept[trial.key] = contents
+        self._best_files[trial.key] = contents
 
-    def kept(self, trial: Trial) -> Mapping[str, bytes] | None:
-        """The files that `keep` has kept of this trial."""
-        return self._kept.get(trial.key) or self._contents(BEST, trial.key)
+    def load_best(self, trial: Trial) -> Mapping[str, bytes] | None:
+        """Return the saved weights and history of one of the best trials, or None."""
+        return self._best_files.get(trial.key) or self._read_folder(BEST, trial.key)
 
-    def forget(self, best: Sequence[Trial], over: bool = False) -> None:
-        """Delete the files of trials that are no longer among the best and, when the search is over, all states."""
-        folder, names = posixpath.join(self._folder, BEST), {_name(trial.key) for trial in best}
-        self._kept = {key: files for key, files in self._kept.items() if _name(key) in names}
-        for name in self._files.listdir(folder) if self._files.exists(folder) else ():
+    def prune(self, best: Sequence[Trial], over: bool = False) -> None:
+        """Delete the weights of trials that are not in `best` and, if the search is `over`, all checkpoints."""
+        folder, names = posixpath.join(self._folder, BEST), {_format_key(trial.key) for trial in best}
+        self._best_files = {key: files for key, files in self._best_files.items() if _format_key(key) in names}
+        for name in list_folder(self._files, folder):
             if name not in names:
                 self._files.delete(posixpath.join(folder, name))
         if over:
@@ -104,52 +121,54 @@ class Journal:
     def _read(self) -> list[TrialRecord]:
         path = posixpath.join(self._folder, SEARCH)
         try:
-            found = read_sealed(self._files, path)
-            if found["format_version"] > FORMAT_VERSION:
-                raise InvalidValueError(f"a newer version wrote it, in format {found['format_version']}")
-            records = [TrialRecord.from_json(record) for record in found["records"]]
+            stored = read_sealed(self._files, path)
+            check_format_version(stored, FORMAT_VERSION, f"The search journal {path}")
+            stored_settings = {
+                resolve_key(key, warn=False): value for key, value in redact(dict(stored["about"])).items()
+            }
+            records = [TrialRecord.from_json(record) for record in stored["records"]]
         except FileNotFoundError:
             return []
         except (OSError, KeyError, TypeError, ValueError) as e:
             raise ModelFormatError(f"The search in {path} cannot be read: {e}. Choose another tune.folder.") from e
-        if other := differences(found["about"], self._about):
+        if other := differences(stored_settings, self._settings):
             raise ConfigError(
                 f"{self._folder} holds another search: {'; '.join(other)}. Choose another tune.folder, or delete it."
             )
         return records
 
     def _publish(self, kind: str, trial: Trial, contents: Mapping[str, bytes]) -> None:
-        path = posixpath.join(self._folder, kind, _name(trial.key))
+        path = posixpath.join(self._folder, kind, _format_key(trial.key))
         self._files.mkdirs(posixpath.dirname(path))
         publish_folder(self._files, path, contents, overwrite=True, alone=True)
 
-    def _contents(self, kind: str, key: tuple[int, float]) -> dict[str, bytes] | None:
-        path = posixpath.join(self._folder, kind, _name(key))
+    def _read_folder(self, kind: str, key: tuple[int, float]) -> dict[str, bytes] | None:
+        path = posixpath.join(self._folder, kind, _format_key(key))
         if not self._files.exists(path):
             return None
         return {name: self._files.read_bytes(posixpath.join(path, name)) for name in self._files.listdir(path)}
 
 
-def _name(key: tuple[int, float]) -> str:
+def _format_key(key: tuple[int, float]) -> str:
     number, share = key
     return f"{number:05d}-{share:.6f}"
 
 
-def ranked(records: Sequence[TrialRecord], sign: int) -> list[TrialRecord]:
-    """Of each trial the record with its best score, the best trial first, and last those without one.
+def rank_records(records: Sequence[TrialRecord], sign: int) -> list[TrialRecord]:
+    """Return the best record of each trial, from best to worst, with unscored trials last.
 
-    sign: 1 where more is better, else -1. Of equal records the longest training counts, of equal trials the first one.
-    A trial that failed on its way has the figures that it had until then.
+    `sign` is 1 if higher scores are better and -1 otherwise. Ties go to the longer training within a trial, and to the
+    lower number between trials. A trial that failed in a later stage keeps its earlier score.
     """
-    found: dict[int, TrialRecord] = {}
+    best_by_trial: dict[int, TrialRecord] = {}
     for record in sorted(records, key=lambda record: record.trial.key):
-        before = found.get(record.trial.number)
+        before = best_by_trial.get(record.trial.number)
         if (
             before is None
             or before.score is None
             or (record.score is not None and sign * (record.score - before.score) >= 0)
         ):
-            found[record.trial.number] = record
+            best_by_trial[record.trial.number] = record
         elif record.error is not None:
-            found[record.trial.number] = replace(before, error=record.error)
-    return sorted(found.values(), key=lambda r: math.inf if r.score is None else -sign * r.score)
+            best_by_trial[record.trial.number] = replace(before, error=record.error)
+    return sorted(best_by_trial.values(), key=lambda r: math.inf if r.score is None else -sign * r.score)

@@ -1,4 +1,4 @@
-"""What a search has found: a table, the best model, and its settings as a configuration has them."""
+"""The result of a hyperparameter search and its formatting."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from sparkdl._text import format_table
 from sparkdl.api.model import TrainedModel
 from sparkdl.nn.summary import Text
 from sparkdl.tuning.journal import TrialRecord
@@ -16,18 +17,21 @@ if TYPE_CHECKING:
 
 __all__ = ["Search", "to_toml", "trial_line"]
 
-SHOWN = 20  # trials in a table
-WIDTH = 40  # of a value in it
+MAX_SHOWN_TRIALS = 20
+MAX_CELL_CHARS = 40
 
 
 @dataclass(frozen=True, eq=False)
 class Search:
-    """The trials of a search, the best first and failed ones last, and the best one's model. Prints as a table.
+    """The result of a hyperparameter search. It prints as a table of trials.
 
-    model: with the weights of the epoch in which it was best; it has not seen the validation rows. monitor: what trials
-    were compared by. settings: what the best trial had for the keys of the search, as tables of a configuration. given:
-    the values that these keys have in a trial that leaves them as they were. stop_reason: why the search ended before
-    its last trial, None if it did not.
+    Args:
+        model: The best trial's model with the weights of its best epoch. It was not trained on the validation set.
+        records: One record per trial, from best to worst, with failed trials last.
+        monitor: The metric that ranked the trials.
+        settings: The best hyperparameters, nested like a configuration.
+        stop_reason: Why the search stopped early, or None if it completed.
+        given: The baseline values of the searched keys.
     """
 
     model: TrainedModel
@@ -44,57 +48,56 @@ class Search:
 
     @property
     def _keys(self) -> list[str]:
-        """The keys that trials have tried."""
+        """The configuration keys that were searched."""
         return list(dict.fromkeys([*self.given, *(key for record in self.records for key in record.trial.values)]))
 
     @property
-    def _others(self) -> list[str]:
-        """Figures of the validation rows beside the monitored one."""
+    def _other_metrics(self) -> list[str]:
+        """Names of the validation metrics other than the monitored one."""
         names = dict.fromkeys(name for record in self.records for name in record.figures)
         return [name for name in names if name.startswith("val_") and name != self.monitor]
 
     @property
     def results(self) -> pd.DataFrame:
-        """A row for each trial: its number, the monitored figure, the others of that epoch, epochs, seconds, the values
-        it had, its failure.
-        """
+        """A pandas DataFrame with each trial's metrics, epochs, duration, hyperparameters and error."""
         import pandas as pd
 
         rows = [
             {"trial": r.trial.number, self.monitor: r.score, "epochs": r.epochs, "seconds": r.seconds, "error": r.error}
-            | {name: r.figures.get(name) for name in self._others}
+            | {name: r.figures.get(name) for name in self._other_metrics}
             | {**self.given, **r.trial.values}
             for r in self.records
         ]
-        names = ["trial", self.monitor, *self._others, "epochs", "seconds", *self._keys, "error"]
+        names = ["trial", self.monitor, *self._other_metrics, "epochs", "seconds", *self._keys, "error"]
         return pd.DataFrame(rows, columns=names)
 
     def to_toml(self) -> Text:
-        """The best trial's settings, to be pasted into a configuration."""
+        """Format the best hyperparameters as TOML for a configuration file."""
         return Text(to_toml(self.settings))
 
     def __repr__(self) -> str:
-        head = ["trial", self.monitor, *self._others, "epochs", "seconds", *self._keys]
-        rows = [self._cells(record) for record in self.records[:SHOWN]]
-        widths = [max(map(len, column)) for column in zip(head, *rows, strict=True)]
-        lines = ["  ".join(c.rjust(w) for c, w in zip(row, widths, strict=True)) for row in [head, *rows]]
+        head = ["trial", self.monitor, *self._other_metrics, "epochs", "seconds", *self._keys]
+        rows = [self._format_row(record) for record in self.records[:MAX_SHOWN_TRIALS]]
+        lines = [format_table([head, *rows], align=">")]
         failures = [r for r in self.records if r.error is not None]
-        lines += [f"... and {len(self.records) - SHOWN} more"] if len(self.records) > SHOWN else []
+        lines += (
+            [f"... and {len(self.records) - MAX_SHOWN_TRIALS} more"] if len(self.records) > MAX_SHOWN_TRIALS else []
+        )
         lines += [f"{len(failures)} failed; trial {failures[0].trial.number}: {failures[0].error}"] if failures else []
         return "\n".join(lines)
 
-    def _cells(self, record: TrialRecord) -> list[str]:
+    def _format_row(self, record: TrialRecord) -> list[str]:
         score = "failed" if record.score is None else f"{record.score:.4f}"
-        others = (f"{record.figures[name]:.4f}" if name in record.figures else "" for name in self._others)
-        had = {**self.given, **record.trial.values}
-        values = (_text(had[key]) if key in had else "" for key in self._keys)
+        others = (f"{record.figures[name]:.4f}" if name in record.figures else "" for name in self._other_metrics)
+        hyperparameters = {**self.given, **record.trial.values}
+        values = (_format_cell(hyperparameters[key]) if key in hyperparameters else "" for key in self._keys)
         epochs = f"{record.epochs}/{record.total}"
         return [str(record.trial.number), score, *others, epochs, f"{record.seconds:.1f}", *values]
 
 
 def trial_line(record: TrialRecord) -> str:
-    """One line about a trial that has ended, or has come to the end of a rung or step."""
-    values = "  ".join(f"{key} {_text(value)}" for key, value in record.trial.values.items()) or "settings as they are"
+    """Format the progress line for a finished trial stage."""
+    values = "  ".join(f"{key} {_format_cell(value)}" for key, value in record.trial.values.items()) or "baseline"
     if record.error is not None:
         return f"trial {record.trial.number}  failed: {record.error}  {values}"
     epochs = f"epoch {record.epochs}/{record.total}"
@@ -104,26 +107,26 @@ def trial_line(record: TrialRecord) -> str:
 
 
 def to_toml(tables: Mapping[str, Any]) -> str:
-    """Tables of plain values as TOML, each under its heading."""
+    """Format a dict of sections as TOML."""
     parts = []
     for section, table in tables.items():
-        lines = [f"{_key(key)} = {_value(value)}" for key, value in table.items()]
+        lines = [f"{_format_key(key)} = {_format_value(value)}" for key, value in table.items()]
         parts.append("\n".join([f"[{section}]", *lines]))
     return "\n\n".join(parts)
 
 
-def _text(value: Any) -> str:
-    text = _value(value)
-    return text if len(text) <= WIDTH else f"{text[: WIDTH - 3]}..."
+def _format_cell(value: Any) -> str:
+    text = _format_value(value)
+    return text if len(text) <= MAX_CELL_CHARS else f"{text[: MAX_CELL_CHARS - 3]}..."
 
 
-def _key(key: str) -> str:
+def _format_key(key: str) -> str:
     return key if key.isidentifier() and key.isascii() else json.dumps(key, ensure_ascii=False)
 
 
-def _value(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, Mapping):
-        return "{ " + ", ".join(f"{_key(key)} = {_value(item)}" for key, item in value.items()) + " }"
+        return "{ " + ", ".join(f"{_format_key(key)} = {_format_value(item)}" for key, item in value.items()) + " }"
     if isinstance(value, list | tuple):
-        return "[" + ", ".join(map(_value, value)) + "]"
+        return "[" + ", ".join(map(_format_value, value)) + "]"
     return str(value) if isinstance(value, float) else json.dumps(value, ensure_ascii=False)

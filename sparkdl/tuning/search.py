@@ -1,4 +1,4 @@
-"""The search for good settings, from Python and from a configuration."""
+"""Entry points for hyperparameter search."""
 
 from __future__ import annotations
 
@@ -24,11 +24,13 @@ from sparkdl.api.training.settings import Build
 from sparkdl.backends import Backend, ProcessBackend
 from sparkdl.backends.spark.base import AnySparkBackend
 from sparkdl.compiled.blas import multiplying_alone
-from sparkdl.config import ModelConfig, TuneConfig
+from sparkdl.config import ModelConfig, TuneConfig, from_python
 from sparkdl.config.settings import settings_of
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError, TrainingError
+from sparkdl.limits import MAX_TRIALS, check_limit
 from sparkdl.nn import Layer
+from sparkdl.resources import available_cpus
 from sparkdl.samplers import Distribution, Evolution, GridSearch, Sampler, Space, Trial
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.lock import Lock
@@ -37,14 +39,14 @@ from sparkdl.train import History, OnInterrupt, Training, pass_on
 from sparkdl.train.callbacks.monitor import MonitorMode
 from sparkdl.train.callbacks.progress import Lines, is_watched
 from sparkdl.train.checkpoint.warm_start import WEIGHTS
-from sparkdl.tuning.ensembles import ensemble, same_samples
+from sparkdl.tuning.ensembles import ensemble, have_same_encoding
 from sparkdl.tuning.journal import Journal, TrialRecord
 from sparkdl.tuning.results import Search, trial_line
-from sparkdl.tuning.running import TrialRun
+from sparkdl.tuning.scheduler import TrialScheduler
 from sparkdl.tuning.settings import TrialSettings
+from sparkdl.tuning.shard_cache import ShardCache, TrainingData
 from sparkdl.tuning.slots import ProcessSlots, ThreadSlots, TrialSlots
 from sparkdl.tuning.spark_slots import SparkSlots
-from sparkdl.tuning.spools import Spools
 from sparkdl.tuning.trial_job import Outcome
 from sparkdl.tuning.trials import HISTORY, Trials
 
@@ -52,142 +54,205 @@ __all__ = ["fit_ensemble", "run_search", "search"]
 
 log = logging.getLogger(__name__)
 
-FAILURES = 3  # that a message tells where all trials have failed
+MAX_SHOWN_FAILURES = 3  # errors listed if all trials fail
 
 
 def search(
-    data: Any,
-    net: Layer | list[Layer] | Build | str | ModelConfig | TabularRecipe,
-    spec: DataSpec,
+    data: TrainingData,
+    net: Layer | list[Layer] | Build | str | Mapping[str, Any] | ModelConfig | TabularRecipe,
+    spec: DataSpec | Mapping[str, Any],
     space: Mapping[str, Distribution | Sequence[Any]],
     *,
-    sampler: Sampler | None = None,
+    sampler: Sampler | str | Mapping[str, Any] | None = None,
     monitor: str | None = None,
     mode: MonitorMode = "auto",
     slots: int = 0,
     workers: int = 1,
-    master: Master = "threads",
+    backend: Master = "threads",
     timeout_s: float = 3600.0,
-    folder: str | None = None,
+    folder: str | os.PathLike[str] | None = None,
     ensemble: int = 1,
-    valid: Any = None,
+    valid: TrainingData | None = None,
     classes: Sequence[Any] | None = None,
-    weights: str | None = None,
+    weights: str | os.PathLike[str] | None = None,
     freeze: Sequence[str] = (),
     on_trial: Callable[[TrialRecord], None] | None = None,
     **settings: Any,
 ) -> Search:
-    """Search for the settings with which a network does best on validation rows.
+    """Search for the hyperparameters with the best validation score.
 
-    data, net, spec, valid, classes, weights, freeze: as for `fit`, as are all further arguments that it has for what
-      is computed: loss, optimizer, schedule, training, strategy, metrics, callbacks.
-    space: keys of a configuration with the values that each may take, {"optimizer.lr": LogUniform(1e-4, 1e-1),
-      "training.batch_size": [64, 128]}. Keys of "model" are arguments of the function `net`.
-    sampler: the algorithm, asynchronous successive halving by default. training.seed is its seed, too.
-    monitor, mode: the figure of the validation rows that trials are compared by, and whether "min" or "max" is better.
-    slots: trials at a time, 0 for as many as fit. workers: of each trial. With one, a trial is a task that has all rows
-      on its host; where they are too many for that, or a network takes too long, give it more.
-    master: for data without Spark, what trials run on: "threads", or "processes" with a core for each.
-    timeout_s: after which a trial has failed. folder: where the search keeps its records, and goes on from them.
-    ensemble: how many of the best trials make the model, which averages their predictions.
-    on_trial: hears of each trial that has ended, or has come to the end of a rung or step. Without it, a terminal or a
-      notebook shows a line for each, and a log some of them.
+    The data is prepared once and shared by the trials. A failed trial is recorded and the search continues.
 
-    The data are read once. A trial that fails is told in the results, and the search goes on.
+    Args:
+        data: Training data, in any form that `fit` accepts.
+        net: The network, as in `fit`.
+        spec: The feature and label columns and their preprocessing.
+        space: Distributions or lists of values by configuration key, such as {"optimizer.lr": LogUniform(1e-4, 1e-1)}.
+            Keys under "model" are arguments of the network's builder function.
+        sampler: The search algorithm, seeded by `training.seed`. Defaults to `SuccessiveHalving`.
+        monitor: The metric that ranks trials. Defaults to the validation loss.
+        mode: Whether "min" or "max" of `monitor` is better. "auto" infers it from the metric's name.
+        slots: Number of concurrent trials. 0 runs as many as the cluster allows.
+        workers: Number of workers per trial. With one worker, the whole dataset must fit on each host's disk.
+        backend: For data that is not a Spark DataFrame, whether to run on "threads" or on local "processes".
+        timeout_s: Time in seconds after which a trial counts as failed.
+        folder: Directory for the journal, from which an interrupted search resumes.
+        ensemble: Number of best trials whose predictions the returned model averages.
+        valid: Separate validation data.
+        classes: All labels in index order, if the data may lack some.
+        weights: Model directory or safetensors file with initial weights for every trial.
+        freeze: Glob patterns of parameters that are not trained.
+        on_trial: Called with the record of each finished trial stage. By default, progress is printed.
+        **settings: Further arguments of `fit`: loss, optimizer, schedule, training, strategy, metrics, callbacks and
+            scale_lr.
 
-    Ctrl-C ends the search and raises `Interrupted`, whose `result` are the trials so far.
+    Returns:
+        The ranked trials and the best model.
 
-    Errors: those of `fit`; ConfigError for a key or value that does not exist; TrainingError where all trials fail.
+    Raises:
+        ConfigError: If a key or value is invalid, or there is no validation data.
+        TrainingError: If all trials fail.
+        Interrupted: On Ctrl-C. Its `result` holds the trials so far.
+
+    Example:
+        >>> import pyarrow as pa
+        >>> data = pa.table({"x": [i / 100 for i in range(100)], "y": [i // 50 for i in range(100)]})
+        >>> spec = {"features": ["x"], "label": "y", "valid_fraction": 0.2}
+        >>> space = {"optimizer.lr": [0.001, 0.1]}
+        >>> seen = []
+        >>> result = search(data, "mlp", spec, space, sampler="grid", training={"epochs": 2}, on_trial=seen.append)
+        >>> len(result.records)
+        2
     """
-    found = TrialSettings.of(spec, net, **settings)
+    trial_settings = TrialSettings.of(from_python(DataSpec, spec, "spec"), net, **settings)
+    algorithm = from_python(Sampler, sampler, "sampler") if isinstance(sampler, str | Mapping) else sampler
+    path = None if folder is None else os.fspath(folder)
     tune = TuneConfig(
-        Space.of(space), sampler or TuneConfig().sampler, monitor, mode, slots, workers, timeout_s, ensemble, folder
+        Space.of(space), algorithm or TuneConfig().sampler, monitor, mode, slots, workers, timeout_s, ensemble, path
     )
-    given: dict[str, Any] = {"valid": valid, "classes": classes, "weights": weights, "freeze": freeze}
-    return run_search(found, tune, data, master=master, on_trial=on_trial, on_interrupt="raise", **given)
+    options: dict[str, Any] = {"valid": valid, "classes": classes, "weights": weights, "freeze": freeze}
+    return run_search(trial_settings, tune, data, master=backend, on_trial=on_trial, on_interrupt="raise", **options)
 
 
 def fit_ensemble(
-    data: Any, net: Layer | Build | str | TabularRecipe, spec: DataSpec, members: int = 5, **arguments: Any
+    data: TrainingData,
+    net: Layer | Build | str | TabularRecipe,
+    spec: DataSpec | Mapping[str, Any],
+    members: int = 5,
+    **arguments: Any,
 ) -> TrainedModel:
-    """Train a network several times, side by side, from other first weights; one model with their mean prediction.
+    """Train a network with several seeds in parallel, and average the predictions.
 
-    arguments: as for `search`. Errors: as of `search`; members that fail are left out with a warning.
+    Args:
+        data: Training data, in any form that `fit` accepts.
+        net: The network, as in `fit`.
+        spec: The feature and label columns and their preprocessing.
+        members: Number of models to train. Members that fail are dropped with a warning.
+        **arguments: Further arguments of `search`, such as training, optimizer and slots.
+
+    Returns:
+        One model that contains all members.
+
+    Raises:
+        ConfigError: If a setting is invalid.
+        TrainingError: If all members fail.
     """
-    seed = (arguments.get("training") or Training()).seed
-    held_out = arguments.get("valid") is not None or spec.valid_fraction or spec.valid_column
+    check_limit("members", members, MAX_TRIALS)
+    seed = (from_python(Training, arguments.get("training"), "training") or Training()).seed
+    columns = from_python(DataSpec, spec, "spec")
+    held_out = arguments.get("valid") is not None or columns.valid_fraction or columns.valid_column
     if not held_out and not (net == "tabular" or isinstance(net, TabularRecipe)):
         arguments.setdefault("monitor", "loss")
     space = {"training.seed": list(range(seed, seed + members))}
-    found = search(data, net, spec, space, sampler=GridSearch(), ensemble=members, **arguments)
-    failures = [record.error for record in found.records if record.error is not None]
+    result = search(data, net, spec, space, sampler=GridSearch(), ensemble=members, **arguments)
+    failures = [record.error for record in result.records if record.error is not None]
     if failures:
-        log.warning("%d of %d members have failed, and are left out: %s", len(failures), members, failures[0])
-    return replace(found.model, stop_reason=found.stop_reason)
+        log.warning("%d of %d ensemble members failed and were dropped: %s", len(failures), members, failures[0])
+    return replace(result.model, stop_reason=result.stop_reason)
 
 
 def run_search(
     settings: TrialSettings,
     tune: TuneConfig,
-    data: Any,
+    data: TrainingData,
     *,
-    valid: Any = None,
+    valid: TrainingData | None = None,
     classes: Sequence[Any] | None = None,
-    weights: str | None = None,
+    weights: str | os.PathLike[str] | None = None,
     freeze: Sequence[str] = (),
     master: Master = "threads",
     on_trial: Callable[[TrialRecord], None] | None = None,
     on_interrupt: OnInterrupt = "return",
 ) -> Search:
-    """`search` with its settings as a configuration has them."""
+    """Run a hyperparameter search from configuration objects. `search` is the convenient form.
+
+    Args:
+        settings: The base configuration of all trials.
+        tune: The search space, sampler and resources.
+        data: Training data, in any form that `fit` accepts.
+        valid: Separate validation data.
+        classes: All labels in index order, if the data may lack some.
+        weights: Model directory or safetensors file with initial weights for every trial.
+        freeze: Glob patterns of parameters that are not trained.
+        master: For data that is not a Spark DataFrame, whether to run on "threads" or on local "processes".
+        on_trial: Called with the record of each finished trial stage. By default, progress is printed.
+        on_interrupt: Whether Ctrl-C should "return" the trials so far or "raise" Interrupted.
+
+    Returns:
+        The ranked trials and the best model.
+
+    Raises:
+        ConfigError: If a key or value is invalid, or there is no validation data.
+        TrainingError: If all trials fail.
+    """
     if not tune.space.distributions and not isinstance(tune.sampler, Evolution):
-        raise ConfigError("tune.space names nothing to try. Give keys with their values.")
+        raise ConfigError("The search space is empty. Add at least one key, such as optimizer.lr, with values to try.")
     settings.check(tune.space)
     if settings.recipe is not None:
         settings = replace(settings, data=as_table(data, settings.data))
     backend = backend_of(data, tune.workers, master)
-    start = find_start(None, weights, {}, None, backend)
+    start = find_start(None, None if weights is None else os.fspath(weights), {}, None, backend)
     with ExitStack() as stack:
         files = backend.files(tune.folder) if tune.folder else LocalFiles()
         folder = tune.folder or stack.enter_context(tempfile.TemporaryDirectory(prefix="sparkdl-search-"))
         stack.enter_context(Lock(files, posixpath.join(folder, ".lock"), f"tune.folder {folder}"))
-        spools = stack.enter_context(Spools(data, valid, classes, start, tune.workers, master))
-        trials = Trials(settings, tune, spools, start, backend.slots(), tuple(freeze))
-        info = _checked(trials)
-        journal = Journal(files, folder, _about(trials, info))
-        slots = _slots(trials, backend, stack)
-        run = TrialRun(
+        shard_cache = stack.enter_context(ShardCache(data, valid, classes, start, tune.workers, master))
+        trials = Trials(settings, tune, shard_cache, start, backend.slots(), tuple(freeze))
+        info = _prepare_data(trials)
+        journal = Journal(files, folder, _describe_search(trials, info))
+        slots = _create_slots(trials, backend, stack)
+        run = TrialScheduler(
             journal,
             tune.sampler.begin(trials.problem()),
             slots,
             lambda trial: slots.run(*trials.job(trial, journal.state(trial.source))),
-            partial(_files, trials),
+            partial(_serialize_trial, trials),
             trials.monitor,
             tune.mode,
             tune.ensemble,
-            on_trial or partial(_tell, Lines(rare=not is_watched())),
+            on_trial or partial(_print_progress, Lines(rare=not is_watched())),
             lambda: not isinstance(backend, AnySparkBackend) or backend.is_running,
         )
-        run.all(partial(InheritableThread, session=data.sparkSession) if isinstance(data, DataFrame) else Thread)
-        found = _result(trials, run)
+        run.run_all(partial(InheritableThread, session=data.sparkSession) if isinstance(data, DataFrame) else Thread)
+        result = _build_result(trials, run)
     if on_interrupt == "raise":
-        pass_on(run.signal, f"the search was interrupted after {len(run.journal.records)} trials", found)
-    if found is None:
+        pass_on(run.signal, f"the search was interrupted after {len(run.journal.records)} trials", result)
+    if result is None:
         raise KeyboardInterrupt
-    return found
+    return result
 
 
-def _tell(lines: Lines, record: TrialRecord) -> None:
-    """A line for each trial where a person looks; elsewhere, as in a log, now and then."""
+def _print_progress(lines: Lines, record: TrialRecord) -> None:
+    """Print a trial's progress line. Lines are throttled if the output is not interactive."""
     lines.offer(trial_line(record))
 
 
-def _checked(trials: Trials) -> DataInfo:
-    """What is known of the data. Errors: ConfigError where trials could not be compared on them."""
+def _prepare_data(trials: Trials) -> DataInfo:
+    """Prepare the data and return its description. Raise ConfigError if the monitored metric is unavailable."""
     info = trials.info(trials.settings)
     if not info.valid_rows and trials.monitor.startswith("val_"):
         raise ConfigError(
-            "A search compares trials by validation rows, and there are none. Set data.valid_fraction, or give valid."
+            "A search needs validation rows to compare trials. Set data.valid_fraction, or pass data as `valid`."
         )
     metrics = () if trials.as_given is None else trials.as_given.metrics.names
     names = [*metrics, *(f"val_{name}" for name in metrics if info.valid_rows)]
@@ -196,52 +261,51 @@ def _checked(trials: Trials) -> DataInfo:
     return info
 
 
-def _about(trials: Trials, info: DataInfo) -> dict[str, Any]:
-    """What tells the search from others. More trials than before are the same search."""
+def _describe_search(trials: Trials, info: DataInfo) -> dict[str, Any]:
+    """Collect the settings that identify a search. The trial count is excluded, so a search can be extended."""
     sampler = settings_of(**{"tune.sampler": trials.tune.sampler})
     sampler.pop("tune.sampler.trials", None)
-    space = {f"tune.space.{key}": str(found) for key, found in trials.tune.space.distributions.items()}
+    space = {f"tune.space.{key}": str(distribution) for key, distribution in trials.tune.space.distributions.items()}
     rest = {"tune.monitor": trials.monitor, "tune.ensemble": trials.tune.ensemble, "data.rows": info.checksum}
     return trials.settings.to_json() | sampler | space | rest
 
 
-def _slots(trials: Trials, backend: Backend, stack: ExitStack) -> TrialSlots:
-    """Where the trials run, and how many at a time."""
-    tune, spools, free = trials.tune, trials.spools, trials.free
-    tasks = (os.cpu_count() or 1) if free.tasks is None else free.tasks
+def _create_slots(trials: Trials, backend: Backend, stack: ExitStack) -> TrialSlots:
+    """Create the executor that runs trials on Spark tasks, processes or threads."""
+    tune, shard_cache, free = trials.tune, trials.shard_cache, trials.free
+    tasks = available_cpus() if free.tasks is None else free.tasks
     count = tune.slots or max(1, tasks // tune.workers)
     if isinstance(backend, AnySparkBackend) and tune.workers == 1:
-        return stack.enter_context(SparkSlots(spools, backend, count))
+        return stack.enter_context(SparkSlots(shard_cache, backend, count))
     if isinstance(backend, ProcessBackend) and tune.workers == 1:
-        processes = ProcessSlots(spools, count)
+        processes = ProcessSlots(shard_cache, count)
         stack.callback(processes.stop)
         return processes
     if free.within == "process" and count > 1:
-        stack.enter_context(multiplying_alone())  # trials share the cores; products must not, too
-    return ThreadSlots(spools, count, copies=free.within == "cluster")
+        stack.enter_context(multiplying_alone())  # the trials already occupy all cores
+    return ThreadSlots(shard_cache, count, copies=free.within == "cluster")
 
 
-def _files(trials: Trials, trial: Trial, outcome: Outcome) -> dict[str, bytes]:
-    """What must be kept of a trial to make a model of it."""
+def _serialize_trial(trials: Trials, trial: Trial, outcome: Outcome) -> dict[str, bytes]:
+    """Serialize a trial's weights and history."""
     assert outcome.params is not None
     layout = trials.task(trial.values).model.layout
     return {WEIGHTS: pack(layout.views(outcome.params)), HISTORY: History(outcome.history).to_json().encode()}
 
 
-def _result(trials: Trials, run: TrialRun) -> Search | None:
-    """None where the search was stopped before a trial had come to its end.
-
-    Errors: TrainingError where every trial has failed.
-    """
+def _build_result(trials: Trials, run: TrialScheduler) -> Search | None:
+    """Build the search result, or None if stopped before any trial finished. Raise TrainingError if all failed."""
     records = run.ranked()
     best = [record.trial for record in records[: run.best] if record.score is not None]
     if not best:
         if run.stop_reason is not None:
             return None
-        shown = "; ".join(f"trial {record.trial.number}: {record.error}" for record in records[:FAILURES])
+        shown = "; ".join(f"trial {record.trial.number}: {record.error}" for record in records[:MAX_SHOWN_FAILURES])
         raise TrainingError(f"All {len(records)} trials have failed. {shown}")
-    models = [trials.model(trial.values, run.journal.kept(trial) or {}) for trial in best]
-    run.journal.forget(best, over=run.stop_reason is None)
-    model = models[0] if len(models) == 1 else ensemble([m for m in models if same_samples(m.data, models[0].data)])
+    models = [trials.model(trial.values, run.journal.load_best(trial) or {}) for trial in best]
+    run.journal.prune(best, over=run.stop_reason is None)
+    model = (
+        models[0] if len(models) == 1 else ensemble([m for m in models if have_same_encoding(m.data, models[0].data)])
+    )
     settings = trials.tables(best[0].values)
     return Search(model, tuple(records), trials.monitor, settings, run.stop_reason, trials.given)

@@ -1,4 +1,4 @@
-"""What all trials of a search have in common, and each trial's settings from it and the values that it tries."""
+"""The base configuration of a search, and per-trial overrides of it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 from sparkdl.api.training.presets import TabularRecipe, recipe_for
 from sparkdl.api.training.settings import UNNAMED, Build, FitSettings, loss_for, named
 from sparkdl.codec import Where
-from sparkdl.config import Config, ModelConfig, TrainingConfig, changed
+from sparkdl.config import Config, ModelConfig, TrainingConfig, changed, from_python
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import defaults, find_forms
 from sparkdl.config.settings import Settings, settings_of
@@ -25,15 +25,22 @@ from sparkdl.train import Callback, Metric, Training
 
 __all__ = ["TrialSettings"]
 
-PLACE = "tune.space"  # named in errors
+SOURCE = "tune.space"  # prefix of error messages
 
 
 @dataclass(frozen=True)
 class TrialSettings:
-    """Settings of a trial by the sections of a configuration, as objects; None where nothing has been said.
+    """The training configuration of one trial. None leaves a choice to the model's preset.
 
-    model: also a layer, or a function (sample shape, outputs) -> layer. callbacks: beside those that `training` names.
-    optimizer, schedule: also a table of keys that change what comes with the network.
+    Args:
+        data: The columns and their preprocessing.
+        model: A ModelConfig, a layer, or a builder function `(in_shape, classes) -> Layer`.
+        loss: The loss.
+        optimizer: An optimizer, or a dict of overrides for the preset's optimizer.
+        schedule: A learning rate schedule, or a dict of overrides for the preset's schedule.
+        training: The [training] section.
+        strategy: The distributed strategy for trials with several workers.
+        callbacks: Callbacks in addition to those configured in `training`.
     """
 
     data: DataSpec
@@ -49,25 +56,26 @@ class TrialSettings:
     def of(
         cls,
         spec: DataSpec,
-        net: Layer | list[Layer] | Build | str | ModelConfig | TabularRecipe,
+        net: Layer | list[Layer] | Build | str | Mapping[str, Any] | ModelConfig | TabularRecipe,
         *,
-        loss: Any = None,
-        training: Training | None = None,
-        strategy: Any = None,
-        metrics: Sequence[Metric] = (),
+        loss: Loss | str | Mapping[str, Any] | None = None,
+        training: Training | Mapping[str, Any] | None = None,
+        strategy: Strategy | str | Mapping[str, Any] | None = None,
+        metrics: Sequence[Metric | str | Mapping[str, Any]] = (),
         callbacks: Sequence[Callback] = (),
         scale_lr: bool = False,
         **rules: Any,
     ) -> TrialSettings:
-        """From arguments as `fit` takes them; rules: optimizer and schedule. Errors: ConfigError."""
+        """Build the settings from `fit`-style arguments. `rules` holds the optimizer and the schedule."""
         model: Any = Sequential(net) if isinstance(net, list) else net
-        if isinstance(net, str | TabularRecipe):
-            model = ModelConfig(net) if isinstance(net, str) else ModelConfig("tabular", args=net.args)
+        model = ModelConfig("tabular", args=net.args) if isinstance(net, TabularRecipe) else named("model", model)
+        hyperparameters = from_python(Training, training, "training") or Training()
+        listed = (metrics,) if isinstance(metrics, str | Mapping | Metric) else metrics
         return cls(
             spec,
             model,
             loss_for(spec, loss),
-            training=TrainingConfig(training or Training(), tuple(metrics), scale_lr=scale_lr),
+            training=TrainingConfig(hyperparameters, tuple(named("metrics", m) for m in listed), scale_lr=scale_lr),
             strategy=named("strategy", strategy) or Auto(),
             callbacks=tuple(callbacks),
             **{section: named(section, rule) for section, rule in rules.items()},
@@ -75,37 +83,37 @@ class TrialSettings:
 
     @classmethod
     def of_config(cls, config: Config) -> TrialSettings:
-        """From a configuration."""
+        """Build the settings from a loaded configuration."""
         chosen = {name: config.chosen(name) for name in ("loss", "optimizer", "schedule")}
         model = replace(config.model, weights=None, freeze=())
         return cls(config.data.spec, model, **chosen, training=config.training, strategy=config.strategy)
 
-    def varied(self, values: Values) -> TrialSettings:
-        """With other values for some keys. Errors: ConfigError for unknown keys and wrong values."""
+    def with_overrides(self, values: Values) -> TrialSettings:
+        """Return a copy with the dotted keys in `values` overridden. Raise ConfigError if one is invalid."""
         sections: dict[str, dict[str, Any]] = {}
         for key, value in values.items():
             section, _, rest = key.partition(".")
             if section not in SECTIONS:
-                raise Where(PLACE).unknown(key, SECTIONS)
+                raise Where(SOURCE).unknown(key, SECTIONS)
             sections.setdefault(section, {})[rest] = value
-        found = self
+        updated = self
         for section, keys in sections.items():
-            found = found._changed(section, keys)
-        return found
+            updated = updated._override_section(section, keys)
+        return updated
 
     def check(self, space: Space) -> None:
-        """Raise ConfigError for a key that does not exist, or may not have one of the values that it would get."""
+        """Raise ConfigError if a key of the space is unknown, or any choice or range bound is invalid."""
         for key, distribution in space.distributions.items():
             for value in distribution.spread(2):
-                self.varied({key: value})
+                self.with_overrides({key: value})
 
     @property
     def recipe(self) -> TabularRecipe | None:
-        """The settings that the network brings, if any."""
+        """The model's preset of training defaults, if it has one."""
         return recipe_for(self.model) if isinstance(self.model, ModelConfig) else None
 
     def arguments(self, info: DataInfo) -> dict[str, Any]:
-        """Those of the function that builds the network, also where they are its defaults; none of a built one."""
+        """Return the network builder's arguments, including defaults. Empty for a built network."""
         if self.recipe is not None:
             return self.recipe.arguments(info)
         if isinstance(self.model, ModelConfig):
@@ -113,49 +121,49 @@ class TrialSettings:
         return {} if isinstance(self.model, Layer) else defaults(self.model)
 
     def fit_settings(self) -> FitSettings:
-        """As a fit takes them. Every epoch is validated, since a trial may end after any."""
+        """Convert to FitSettings. Every epoch is validated, since a trial may stop after any epoch."""
         net = self.recipe or (self.model.net if isinstance(self.model, ModelConfig) else self.model)
         callbacks = (*self.training.callbacks, *self.callbacks)
         chosen = self.loss, self.optimizer, self.schedule, replace(self.training.settings, validate_every=1)
         return FitSettings(net, *chosen, self.training.metrics, callbacks, self.training.scale_lr)
 
     def to_json(self) -> Settings:
-        """Flat keys and plain values, by which two searches can be told apart."""
+        """Flatten the settings to plain values by dotted key, for comparison when a search resumes."""
         names = ("data", "model", "loss", "optimizer", "schedule", "strategy")
-        found = settings_of(**{name: getattr(self, name) for name in names}, training=self.training.settings)
-        return {**found, "training.epochs": self.training.settings.epochs}
+        flat = settings_of(**{name: getattr(self, name) for name in names}, training=self.training.settings)
+        return {**flat, "training.epochs": self.training.settings.epochs}
 
-    def _changed(self, section: str, keys: Mapping[str, Any]) -> TrialSettings:
+    def _override_section(self, section: str, keys: Mapping[str, Any]) -> TrialSettings:
         if section == "model":
-            return replace(self, model=_changed_model(self.model, keys))
+            return replace(self, model=_override_model(self.model, keys))
         value = getattr(self, section)
         if section in UNNAMED and (value is None or isinstance(value, Mapping)) and not {"", "name"} & keys.keys():
-            changed(section, UNNAMED[section], keys, PLACE)  # for its errors
+            changed(section, UNNAMED[section], keys, SOURCE)  # only validates the keys
             new: Any = {**(value or {}), **keys}
             return replace(self, **{section: new})
-        usual = {"loss": SoftmaxCrossEntropy, "optimizer": Adam, "schedule": ConstantRate}
-        old = usual[section]() if value is None or isinstance(value, Mapping) else value
-        return replace(self, **{section: changed(section, old, keys, PLACE)})
+        default_classes = {"loss": SoftmaxCrossEntropy, "optimizer": Adam, "schedule": ConstantRate}
+        old = default_classes[section]() if value is None or isinstance(value, Mapping) else value
+        return replace(self, **{section: changed(section, old, keys, SOURCE)})
 
 
-def _changed_model(model: Any, keys: Mapping[str, Any]) -> Any:
-    """The network with other arguments, or another one."""
+def _override_model(model: Any, keys: Mapping[str, Any]) -> Any:
+    """Apply "model.*" overrides, which change the builder's arguments or select another network."""
     if isinstance(model, ModelConfig):
-        return changed("model", model, keys, PLACE)
+        return changed("model", model, keys, SOURCE)
     if "" in keys or {"name", "layers"} & {*find_forms(keys)}:
-        return changed("model", ModelConfig("mlp"), keys, PLACE)
+        return changed("model", ModelConfig("mlp"), keys, SOURCE)
     if isinstance(model, Layer) or not callable(model):
         raise ConfigError(
-            f"{PLACE}: model.{next(iter(keys))} is an argument of a function that builds the network, and this one is "
-            "built. Give a function (sample shape, outputs, ...) -> layer, or the name of a network."
+            f"{SOURCE}: cannot search model.{next(iter(keys))}, because the network is already built. Pass a zoo name "
+            "or a builder function (in_shape, classes, ...) -> Layer instead."
         )
-    return _with_arguments(model, keys)
+    return _bind_arguments(model, keys)
 
 
-def _with_arguments(build: Callable[..., Any], keys: Mapping[str, Any]) -> Callable[..., Any]:
+def _bind_arguments(build: Callable[..., Any], keys: Mapping[str, Any]) -> Callable[..., Any]:
     parameters = inspect.signature(build).parameters
     if not any(p.kind is p.VAR_KEYWORD for p in parameters.values()):
         for key in keys:
             if key not in parameters:
-                raise Where(PLACE, "model").unknown(key, list(parameters)[2:])
+                raise Where(SOURCE, "model").unknown(key, list(parameters)[2:])
     return functools.partial(build, **keys)

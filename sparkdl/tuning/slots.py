@@ -1,4 +1,4 @@
-"""Where trials run without Spark's executors: on threads of this process, or on processes of this machine."""
+"""Run trials on local threads or processes."""
 
 from __future__ import annotations
 
@@ -18,53 +18,53 @@ from sparkdl.backends.processes import new_process
 from sparkdl.data import DataSpec
 from sparkdl.errors import TrainingError
 from sparkdl.train import INTERRUPTED, Callback, Run
-from sparkdl.tuning.spools import Spools
+from sparkdl.tuning.shard_cache import ShardCache
 from sparkdl.tuning.trial_job import Outcome, TrialJob
 
 __all__ = ["ProcessSlots", "ThreadSlots", "TrialSlots"]
 
-GRACE_S = 60.0  # beyond twice a trial's own time limit, after which its process counts as frozen
+GRACE_S = 60.0  # a trial counts as hung after twice its timeout plus this
 
 
 class TrialSlots(Protocol):
-    """Places for trials, `count` of them at a time. `run` is called from as many threads."""
+    """An executor for up to `count` concurrent trials. `run` is called from that many threads."""
 
     @property
     def count(self) -> int: ...
     def run(self, spec: DataSpec, job: TrialJob) -> Outcome:
-        """Run a trial on data that are prepared by the spec. Errors: TrainingError where its place is lost."""
+        """Run a trial on data prepared with `spec`. Raise TrainingError if its worker is lost."""
 
     def stop(self) -> None:
-        """End the trials that run, as soon as possible; what comes of them has no meaning. Nothing runs afterwards."""
+        """Cancel the running trials and reject new ones. The outcomes of canceled trials are undefined."""
 
 
 class ThreadSlots:
-    """Trials on threads of this process. Where each has several workers, those may be anywhere.
+    """Runs trials on threads of this process. A trial with several workers may use the cluster.
 
-    copies: whether trials that run at the same time need shards of their own.
+    With `copies`, each concurrent trial gets its own copy of the shards.
     """
 
-    def __init__(self, spools: Spools, count: int, copies: bool = False) -> None:
-        self.count, self._spools, self._stopped = count, spools, threading.Event()
+    def __init__(self, shard_cache: ShardCache, count: int, copies: bool = False) -> None:
+        self.count, self._shard_cache, self._stopped = count, shard_cache, threading.Event()
         self._copies: queue.SimpleQueue[int] = queue.SimpleQueue()
         for i in range(count):
             self._copies.put(i if copies else 0)
 
     def run(self, spec: DataSpec, job: TrialJob) -> Outcome:
-        """As `TrialSlots.run`."""
+        """Run a trial on the calling thread."""
         copy = self._copies.get()
         try:
-            backend, shards = self._spools.of(spec, job.placement, copy)
-            return job(backend, shards, [_Stopping(self._stopped)])
+            backend, shards = self._shard_cache.get(spec, job.placement, copy)
+            return job(backend, shards, [_StopOnEvent(self._stopped)])
         finally:
             self._copies.put(copy)
 
     def stop(self) -> None:
-        """As `TrialSlots.stop`: after the update at hand."""
+        """Stop the running trials after their current step."""
         self._stopped.set()
 
 
-class _Stopping(Callback):
+class _StopOnEvent(Callback):
     """Interrupts a fit once the event is set."""
 
     def __init__(self, event: threading.Event) -> None:
@@ -76,18 +76,18 @@ class _Stopping(Callback):
 
 
 class ProcessSlots:
-    """Trials on processes of this machine, a core for each, which live as long as the search."""
+    """Runs trials in a pool of single-core local processes that last for the whole search."""
 
-    def __init__(self, spools: Spools, count: int) -> None:
-        self.count, self._spools, self._stopped = count, spools, False
+    def __init__(self, shard_cache: ShardCache, count: int) -> None:
+        self.count, self._shard_cache, self._stopped = count, shard_cache, False
         self._idle: queue.SimpleQueue[_Worker | None] = queue.SimpleQueue()
-        self._lock, self._all = threading.Lock(), list[_Worker]()
+        self._lock, self._workers = threading.Lock(), list[_Worker]()
         for _ in range(count):
             self._idle.put(None)
 
     def run(self, spec: DataSpec, job: TrialJob) -> Outcome:
-        """As `TrialSlots.run`."""
-        shards = self._spools.of(spec, job.placement)[1]
+        """Run a trial in an idle worker process, starting one if needed."""
+        shards = self._shard_cache.get(spec, job.placement)[1]
         worker = self._idle.get()
         try:
             if worker is None:
@@ -100,41 +100,41 @@ class ProcessSlots:
             self._idle.put(worker)
 
     def stop(self) -> None:
-        """As `TrialSlots.stop`."""
+        """Kill all worker processes and reject new trials."""
         with self._lock:
             self._stopped = True
-            for worker in self._all:
+            for worker in self._workers:
                 worker.end()
 
     def _new_worker(self) -> _Worker:
         with self._lock:
             if self._stopped:
                 raise TrainingError("the search was stopped")
-            self._all.append(_Worker(f"sparkdl-trials-{len(self._all)}"))
-            return self._all[-1]
+            self._workers.append(_Worker(f"sparkdl-trials-{len(self._workers)}"))
+            return self._workers[-1]
 
 
 class _Worker:
     """A process that runs one trial after the other."""
 
     def __init__(self, name: str) -> None:
-        self._pipe, theirs = Pipe()
-        self._process = new_process(_serve, (theirs,), name)
+        self._pipe, child_end = Pipe()
+        self._process = new_process(_serve, (child_end,), name)
         self._process.start()
-        theirs.close()  # so that the end of the process ends the connection
+        child_end.close()  # so that the end of the process ends the connection
 
-    def run(self, work: Any, patience_s: float) -> Outcome:
-        """Errors: TrainingError where the process ends, or does not answer for so long."""
+    def run(self, work: Any, wait_s: float) -> Outcome:
+        """Send a trial to the process and wait. Raise TrainingError if the process exits or times out."""
         dumps: Any = cloudpickle.dumps  # has no annotations; takes classes of the main script and of notebooks
         try:
             self._pipe.send_bytes(dumps(work))
-            if self._pipe.poll(min(patience_s, threading.TIMEOUT_MAX)):
+            if self._pipe.poll(min(wait_s, threading.TIMEOUT_MAX)):
                 outcome: Outcome = self._pipe.recv()
                 return outcome
-            reason = f"its process has not answered for {patience_s:.0f} s"
+            reason = f"the trial process did not respond for {wait_s:.0f} s"
         except (EOFError, OSError):
             self._process.join(GRACE_S)
-            reason = f"its process has ended with exit code {self._process.exitcode}"
+            reason = f"the trial process ended with exit code {self._process.exitcode}"
         self.end()
         raise TrainingError(reason)
 
@@ -144,7 +144,7 @@ class _Worker:
 
 
 def _serve(pipe: Connection) -> None:
-    """Answer each trial with its outcome, until nobody asks any more."""
+    """Run the trials received on the pipe and send back their outcomes, until the pipe closes."""
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     while True:
         try:

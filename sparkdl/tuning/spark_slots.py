@@ -1,4 +1,4 @@
-"""Trials as tasks of one Spark application, each on the whole data, which lie on its host."""
+"""Run trials as Spark tasks, each on a host-local copy of the whole dataset."""
 
 from __future__ import annotations
 
@@ -22,86 +22,90 @@ from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS
 from sparkdl.data.spark.materialize import SparkShards, freeze_modules, scratch_folder
 from sparkdl.errors import TrainingError
 from sparkdl.storage.files import aside
+from sparkdl.tuning.shard_cache import ShardCache
 from sparkdl.tuning.slots import GRACE_S
-from sparkdl.tuning.spools import Spools
 from sparkdl.tuning.trial_job import Outcome, TrialJob
 
-__all__ = ["SparkSlots", "handle_here"]
+__all__ = ["SparkSlots", "localize_shard"]
 
-PART_BYTES = 64 << 20  # of a file that travels in one broadcast
+PART_BYTES = 64 << 20  # size of one broadcast chunk
 
-Parts = tuple[Any, ...]  # of the files of a shard, one after the other, as values that executors can read
+Parts = tuple[Any, ...]  # the broadcast chunks of a shard's files, in order
 
 
 class SparkSlots:
-    """Each trial is a Spark job of one task, so that any number run side by side and none waits for another.
+    """Runs each trial as an independent single-task Spark job.
 
-    The rows are one shard, which one executor has written. Other hosts get its files as broadcasts, which Spark brings
-    to an executor when its first trial asks for them. A context, which removes them at its end.
+    One executor writes the dataset as a single shard. Other hosts fetch its files by broadcast when their first trial
+    needs them. Use this class as a context manager, which deletes the copies on exit.
     """
 
-    def __init__(self, spools: Spools, backend: AnySparkBackend, count: int) -> None:
-        self.count, self._spools, self._backend = count, spools, backend
+    def __init__(self, shard_cache: ShardCache, backend: AnySparkBackend, count: int) -> None:
+        self.count, self._shard_cache, self._backend = count, shard_cache, backend
         self._lock, self._sending, self._stack = threading.Lock(), threading.Lock(), ExitStack()
         self._parts: dict[str, Parts] = {}
         self._running, self._stopped = set[ThreadJobs](), False
 
     def run(self, spec: DataSpec, job: TrialJob) -> Outcome:
-        """As `TrialSlots.run`."""
-        _, shards = self._spools.of(spec, job.placement)
+        """Run a trial as a Spark job, and cancel the job if it hangs."""
+        _, shards = self._shard_cache.get(spec, job.placement)
         assert isinstance(shards, SparkShards)
-        parts = self._parts_of(shards)
-        jobs, limit, frozen = self._backend.thread_jobs(), 2 * job.timeout_s + GRACE_S, threading.Event()
+        parts = self._broadcast_shard(shards)
+        jobs, limit, timed_out = self._backend.thread_jobs(), 2 * job.timeout_s + GRACE_S, threading.Event()
 
         def give_up() -> None:
-            frozen.set()
+            timed_out.set()
             jobs.cancel()
 
-        late = threading.Timer(min(limit, threading.TIMEOUT_MAX), give_up)
-        late.daemon = True
+        timer = threading.Timer(min(limit, threading.TIMEOUT_MAX), give_up)
+        timer.daemon = True
         with self._backend.share((job, shards.handles[0]._replace(stats=""))) as shared, jobs:
             with self._lock:
                 if self._stopped:
                     raise TrainingError("the search was stopped")
                 self._running.add(jobs)
-            late.start()
+            timer.start()
             try:
-                (outcome,) = self._backend.run_tasks(partial(_run, shared, parts), 1, "sparkdl: a trial")
+                (outcome,) = self._backend.run_tasks(partial(_run_trial, shared, parts), 1, "sparkdl: a trial")
                 return outcome
             except SPARK_ERRORS as e:
                 raise (
-                    TrainingError(f"its task has not ended within {limit:.0f} s") if frozen.is_set() else own_error(e)
+                    TrainingError(f"the trial's task did not end within {limit:.0f} s")
+                    if timed_out.is_set()
+                    else own_error(e)
                 ) from e
             finally:
-                late.cancel()
+                timer.cancel()
                 with self._lock:
                     self._running.discard(jobs)
 
     def stop(self) -> None:
-        """As `TrialSlots.stop`."""
+        """Cancel the Spark jobs of the running trials and reject new trials."""
         with self._lock:
             self._stopped = True
             with suppress(*SPARK_ENDED):  # the JVM has ended, as by Ctrl-C in a terminal, and the jobs with it
                 for jobs in self._running:
                     jobs.cancel()
 
-    def _parts_of(self, shards: SparkShards) -> Parts:
-        """What brings the shard's files to other hosts; nothing where all executors run on this one."""
+    def _broadcast_shard(self, shards: SparkShards) -> Parts:
+        """Broadcast a shard's files in chunks, once. Return () if all executors share this host."""
         if self._backend.slots().within != "cluster":
             return ()
         train, valid = shards.handles[0][1:3]
         with self._sending:
             if train.path not in self._parts:
-                places = [(i, at) for i, piece in enumerate((train, valid)) for at in range(0, piece.bytes, PART_BYTES)]
-                reads = (partial(_read, i, at) for i, at in places)
-                data = (self._backend.tree_aggregate(shards, read, _only, 1) for read in reads)
+                offsets = [
+                    (i, at) for i, piece in enumerate((train, valid)) for at in range(0, piece.bytes, PART_BYTES)
+                ]
+                reads = (partial(_read_chunk, i, at) for i, at in offsets)
+                data = (self._backend.tree_aggregate(shards, read, _reject_merge, 1) for read in reads)
                 self._parts[train.path] = tuple(self._stack.enter_context(self._backend.share(part)) for part in data)
                 folders = {os.path.basename(os.path.dirname(piece.path)) for piece in (train, valid) if piece.path}
                 self._stack.callback(self._clean, folders)
             return self._parts[train.path]
 
     def _clean(self, folders: set[str]) -> None:
-        """Remove the files wherever tasks run now; Spark clears the rest when the executors end."""
+        """Delete the shard copies on the hosts that tasks reach. Spark deletes the rest at executor exit."""
         if self._backend.is_running:
             self._backend.run_tasks(partial(_remove, folders), self.count)
 
@@ -112,16 +116,16 @@ class SparkSlots:
         self._stack.close()
 
 
-def _run(shared: Any, parts: Parts, _: int) -> Outcome:
-    """One trial, in a task."""
+def _run_trial(shared: Any, parts: Parts, _: int) -> Outcome:
+    """Run one trial inside a Spark task."""
     job, handle = shared.value
-    outcome: Outcome = job(LocalBackend(), LocalShards((handle_here(handle, parts),), job.task.info, ""))
+    outcome: Outcome = job(LocalBackend(), LocalShards((localize_shard(handle, parts),), job.task.info, ""))
     freeze_modules()
     return outcome
 
 
-def handle_here(handle: Handle, parts: Sequence[Any]) -> Handle:
-    """The handle of a shard's copy on this host, whose files are written from their parts where they are missing."""
+def localize_shard(handle: Handle, parts: Sequence[Any]) -> Handle:
+    """Return a handle to this host's copy of a shard, writing missing files from the broadcast chunks."""
     start, pieces = 0, list[Piece]()
     for piece in (handle.train, handle.valid):
         count = -(-piece.bytes // PART_BYTES)
@@ -129,14 +133,14 @@ def handle_here(handle: Handle, parts: Sequence[Any]) -> Handle:
             folder, name = os.path.split(piece.path)
             piece = piece._replace(path=os.path.join(scratch_folder(os.path.basename(folder)), name))
             if not os.path.exists(piece.path):
-                _write(piece.path, parts[start : start + count])
+                _write_chunks(piece.path, parts[start : start + count])
         pieces.append(piece)
         start += count
     return handle._replace(train=pieces[0], valid=pieces[1])
 
 
-def _write(path: str, parts: Iterable[Any]) -> None:
-    """Write a file so that it appears whole; other tasks of the host may be doing the same."""
+def _write_chunks(path: str, parts: Iterable[Any]) -> None:
+    """Write chunks to a file atomically, since other tasks on the host may be writing it too."""
     os.makedirs(os.path.dirname(path), exist_ok=True)
     draft = aside(path)
     with open(draft, "wb") as f:
@@ -145,13 +149,13 @@ def _write(path: str, parts: Iterable[Any]) -> None:
     os.replace(draft, path)
 
 
-def _read(which: int, start: int, handle: Handle) -> Array:
-    """A part of one of a shard's two files, where it lies."""
+def _read_chunk(which: int, start: int, handle: Handle) -> Array:
+    """Read one chunk of a shard's training file (`which` = 0) or validation file (1)."""
     piece = (handle.train, handle.valid)[which]
     return np.fromfile(piece.path, np.uint8, PART_BYTES, offset=start)
 
 
-def _only(a: Array, b: Array) -> Array:
+def _reject_merge(a: Array, b: Array) -> Array:
     raise AssertionError("there is one shard")
 
 

@@ -1,4 +1,4 @@
-"""One trial on data that lie where it runs: trained from where it stood, and brought back as plain values."""
+"""Train one trial on any worker and return its result as plain values."""
 
 from __future__ import annotations
 
@@ -29,11 +29,20 @@ StateFiles = Mapping[str, bytes]  # the files of a checkpoint, by their names in
 
 
 class Outcome(NamedTuple):
-    """What came of a trial. Of one that failed, `error` says why, and the rest is empty.
+    """The result of one TrialJob. If the job failed, only `error` and `seconds` are set.
 
-    score: the best value of the figure that trials are compared by, reached in epoch `best`; params are the weights of
-    that epoch. last: its value in the last epoch. epochs: that are behind the trial, of `total`. state: what a further
-    job goes on from.
+    Args:
+        error: The error message.
+        score: Best value of the monitored metric.
+        best: Epoch of the best value, counted from 1.
+        last: The metric's value in the last epoch.
+        epochs: Number of epochs completed.
+        total: Number of epochs in a full training.
+        seconds: Duration of the job.
+        params: The weights of the best epoch.
+        history: The metrics of each epoch.
+        stop_reason: Why training stopped early, if it did.
+        state: Checkpoint files from which a later job can continue.
     """
 
     error: str | None = None
@@ -50,17 +59,26 @@ class Outcome(NamedTuple):
 
     @classmethod
     def failed(cls, error: Exception) -> Outcome:
-        """Of a trial that this has ended."""
+        """Create the outcome of a trial that raised `error`."""
         return cls(str(error) if isinstance(error, SparkdlError) else f"{type(error).__name__}: {error}")
 
 
 @dataclass(frozen=True)
 class TrialJob:
-    """Trains a trial up to a share of its epochs, and keeps the weights of its best epoch by `monitor`.
+    """A serializable job that trains a trial and keeps the weights of its best epoch.
 
-    The network is built before, where the search runs: the functions that build it need be known there alone. state: of
-    the trial that it goes on from. goes_on: whether a later job may go on from this one. timeout_s: after which it has
-    failed.
+    Args:
+        task: The model and training options. The driver builds the network, so workers do not need its builder.
+        callbacks: Training callbacks.
+        strategy: The training strategy.
+        monitor: The metric that selects the best epoch.
+        mode: Whether "min" or "max" of that metric is better.
+        share: Fraction of the total epochs to train up to.
+        state: Checkpoint files to resume from.
+        resumable: Whether to return a checkpoint for a later job.
+        start: The initial weights.
+        frozen: Glob patterns of parameters that are not trained.
+        timeout_s: Time in seconds after which the trial fails.
     """
 
     task: Task
@@ -70,25 +88,25 @@ class TrialJob:
     mode: MonitorMode = "auto"
     share: float = 1.0
     state: StateFiles | None = None
-    goes_on: bool = False
+    resumable: bool = False
     start: Start = field(default_factory=lambda: Start({}))
     frozen: tuple[str, ...] = ()
     timeout_s: float = math.inf
 
     @property
     def placement(self) -> Callable[[int], Placement]:
-        """From the number of workers of a trial, which of them reads which rows."""
+        """The function that maps the number of workers to the assignment of rows to workers."""
         return placement_for(self.strategy, self.task.training)
 
     def __call__(self, backend: Backend, shards: Shards, callbacks: Sequence[Callback] = ()) -> Outcome:
-        """Train on these shards. Whatever goes wrong is told in the outcome."""
+        """Train on the given shards. Errors are returned in the outcome instead of being raised."""
         started = time.monotonic()
         try:
-            if self.state is None and not self.goes_on:
+            if self.state is None and not self.resumable:
                 return self._train(backend, shards, callbacks, "")
             with tempfile.TemporaryDirectory(prefix="sparkdl-trial-", dir=scratch_folder("")) as folder:
                 return self._train(backend, shards, callbacks, folder)
-        except Exception as e:  # a trial's mistakes are a result of the search, and not its end
+        except Exception as e:  # a failed trial must not end the search
             return Outcome.failed(e)._replace(seconds=time.monotonic() - started)
 
     def _train(self, backend: Backend, shards: Shards, callbacks: Sequence[Callback], folder: str) -> Outcome:
@@ -96,18 +114,18 @@ class TrialJob:
         task, run, _ = self.start.begin(self.task, backend, None, self.frozen)
         saved = Checkpoints(LocalFiles(), folder, task.model.layout, every_epochs=None)
         if self.state:
-            _write(self.state, os.path.join(folder, "step-00000000"))
+            _write_checkpoint(self.state, os.path.join(folder, "step-00000000"))
             saved.restore(run, same=False)
         total = task.training.epochs
         until = min(total, max(run.epoch + 1, round(self.share * total)))
-        watching = (_Deadline(self.timeout_s), _StopAfter(until), *callbacks)
+        stoppers = (_Deadline(self.timeout_s), _StopAfter(until), *callbacks)
         all_callbacks = [
             *copy.deepcopy([*self.callbacks, BestModel(self.monitor, self.mode)]),
-            *watching,
-        ]  # they serve one fit
-        model = train_task(task, run, self.strategy, shards, backend, all_callbacks, saved if self.goes_on else None)
+            *stoppers,
+        ]  # copied because callbacks are stateful
+        model = train_task(task, run, self.strategy, shards, backend, all_callbacks, saved if self.resumable else None)
         values = model.history[self.monitor]
-        score, best = self._best(values)
+        score, best = self._find_best(values)
         return Outcome(
             score=score,
             best=best,
@@ -118,21 +136,21 @@ class TrialJob:
             params=model.params,
             history=model.history.records,
             stop_reason=run.stop_reason or None,
-            state=_read(folder) if self.goes_on else None,
+            state=_read_checkpoint(folder) if self.resumable else None,
         )
 
-    def _best(self, values: Sequence[float]) -> tuple[float, int]:
-        """The best value, and its epoch, counted from 1. Errors: TrainingError where there is none."""
+    def _find_best(self, values: Sequence[float]) -> tuple[float, int]:
+        """Return the best metric value and its 1-based epoch. Raise TrainingError if all values are NaN."""
         sign = direction(self.monitor, self.mode)
-        found = [(sign * value, -epoch) for epoch, value in enumerate(values, 1) if not math.isnan(value)]
-        if not found:
-            raise TrainingError(f"{self.monitor} is not a number in any epoch")
-        best, epoch = max(found)
+        candidates = [(sign * value, -epoch) for epoch, value in enumerate(values, 1) if not math.isnan(value)]
+        if not candidates:
+            raise TrainingError(f"{self.monitor} was NaN in every epoch")
+        best, epoch = max(candidates)
         return sign * best, -epoch
 
 
 class _StopAfter(Callback):
-    """Ends a fit after so many epochs."""
+    """Callback that stops training after a given number of epochs."""
 
     def __init__(self, epochs: int) -> None:
         self.epochs = epochs
@@ -143,29 +161,29 @@ class _StopAfter(Callback):
 
 
 class _Deadline(Callback):
-    """Fails a fit that takes longer."""
+    """Callback that raises TrainingError once a time limit has passed."""
 
     def __init__(self, seconds: float) -> None:
         self.seconds, self.started = seconds, time.monotonic()
 
     def step_end(self, run: Run, logs: Mapping[str, Any]) -> None:
         if time.monotonic() - self.started > self.seconds:
-            raise TrainingError(f"it took longer than {self.seconds:g} s (tune.timeout_s)")
+            raise TrainingError(f"the trial took longer than {self.seconds:g} s (tune.timeout_s)")
 
 
-def _write(state: StateFiles, folder: str) -> None:
+def _write_checkpoint(state: StateFiles, folder: str) -> None:
     os.makedirs(folder)
     for name, data in state.items():
         with open(os.path.join(folder, name), "wb") as f:
             f.write(data)
 
 
-def _read(folder: str) -> dict[str, bytes]:
-    """The newest checkpoint's files."""
+def _read_checkpoint(folder: str) -> dict[str, bytes]:
+    """Read the files of the newest checkpoint in a directory."""
     newest = os.path.join(folder, max(os.listdir(folder)))
-    return {name: _contents(os.path.join(newest, name)) for name in os.listdir(newest)}
+    return {name: _read_file(os.path.join(newest, name)) for name in os.listdir(newest)}
 
 
-def _contents(path: str) -> bytes:
+def _read_file(path: str) -> bytes:
     with open(path, "rb") as f:
         return f.read()

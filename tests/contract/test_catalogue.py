@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from sparkdl import nn, ops, optim
+from sparkdl._compat import list_public_names
 from sparkdl.nn import codec, zoo
 from sparkdl.nn.layer import kind_of
 from tests import catalogue
@@ -91,7 +92,7 @@ def test_registries_are_complete(registry: dict[str, type], base: type) -> None:
 
 def test_initializers_are_registered() -> None:
     exported = {c for n, c in vars(nn.initializers).items() if dataclasses.is_dataclass(c) and n[0] != "_"}
-    never_stored = {nn.initializers.EachPlace, nn.initializers.SideBySide}  # created inside Layer.specs
+    never_stored = {nn.initializers.PerPosition, nn.initializers.PerBlock}  # created inside Layer.specs
     assert set(codec.INITIALIZERS.values()) == exported - never_stored
 
 
@@ -103,7 +104,7 @@ def test_kinds_are_unambiguous() -> None:
 @pytest.mark.parametrize("package", [nn, zoo, ops, optim], ids=lambda p: p.__name__)
 def test_every_name_in_dunder_all_exists(package: Any) -> None:
     for module in [package, *import_submodules(package)]:
-        assert [name for name in getattr(module, "__all__", ()) if not hasattr(module, name)] == [], module.__name__
+        assert [name for name in list_public_names(module) if not hasattr(module, name)] == [], module.__name__
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Gradients that begin with memory of undefined contents are those that begin with zeros."""
+"""Lazily zeroed gradient buffers give the same results as buffers that start at zero."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ import pytest
 from sparkdl import nn
 from sparkdl._typing import Array
 from sparkdl.nn import Ctx, Layout, ParamSpec
-from sparkdl.nn.gradients import add, add_product, fresh, place, zero_untouched
+from sparkdl.nn.gradients import add, add_product, fresh, get_accumulator, zero_untouched
 from tests.catalogue import LAYERS, LayerCase
 
 
 @pytest.mark.parametrize("case", LAYERS, ids=lambda case: case.id)
-def test_undefined_memory_leaves_no_trace(case: LayerCase) -> None:
+def test_uninitialized_memory_does_not_affect_gradients(case: LayerCase) -> None:
     rng = np.random.default_rng(5)
     layout = Layout(case.layer.specs(case.in_shape))
     params = layout.init(rng, np.float64)
@@ -31,16 +31,16 @@ def test_undefined_memory_leaves_no_trace(case: LayerCase) -> None:
     np.testing.assert_array_equal(*found)
 
 
-def test_places_add_up_from_the_second_term_on() -> None:
+def test_accumulator_overwrites_first_then_adds() -> None:
     rng = np.random.default_rng(6)
     a, b = rng.standard_normal((3, 5)), rng.standard_normal((5, 2))
     layout = Layout({name: ParamSpec((1, 3, 2), nn.Zeros()) for name in ("twice", "product", "first", "never")})
     vec = np.full(layout.size, np.nan)
     g = fresh(layout.tree(vec))
     for _ in range(2):
-        add(place(g, "twice"), (a @ b)[None])
-        add_product(place(g, "product"), a, b)
-    add(place(g, "first"), (a @ b)[None])
+        add(get_accumulator(g, "twice"), (a @ b)[None])
+        add_product(get_accumulator(g, "product"), a, b)
+    add(get_accumulator(g, "first"), (a @ b)[None])
     zero_untouched(g)
     got = layout.views(vec)
     np.testing.assert_allclose(got["twice"][0], 2 * a @ b)
@@ -50,7 +50,7 @@ def test_places_add_up_from_the_second_term_on() -> None:
 
 
 @pytest.mark.parametrize("rows", [0, 3])
-def test_the_first_batch_of_an_update_needs_no_zeros(rows: int) -> None:
+def test_first_batch_of_an_update_needs_no_zeros(rows: int) -> None:
     model = nn.Model(nn.Sequential([nn.Dense(4), nn.BatchNorm(), nn.Dense(2)]), nn.SoftmaxCrossEntropy(), (3,))
     params = model.init(np.random.default_rng(0), np.float64)
     x, y = np.random.default_rng(1).standard_normal((rows, 3)), np.arange(rows) % 2

@@ -1,4 +1,4 @@
-"""What every layer promises, over the catalogue: gradients, shapes, dtypes, purity, persistence."""
+"""The contract of every layer in the catalogue: gradients, shapes, dtypes, purity and serialization."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Result(NamedTuple):
 
 
 class Subject:
-    """A catalogue row with random parameters, none of them zero or one by design of an initializer."""
+    """A catalogue layer with all parameters randomized, including those normally initialized to 0 or 1."""
 
     def __init__(self, case: LayerCase, dtype: Any = np.float64) -> None:
         self.case, self.layer = case, case.layer
@@ -89,7 +89,7 @@ def test_parameter_gradient_is_the_adjoint(case: LayerCase, train: bool) -> None
 
 @each_layer
 @each_mode
-def test_without_a_backward_pass_outputs_have_the_same_bits(case: LayerCase, train: bool) -> None:
+def test_outputs_are_bitwise_equal_without_cache(case: LayerCase, train: bool) -> None:
     s = Subject(case)
     x, p = s.x(), s.layout.tree(s.vec)
     y, _ = s.layer.forward(p, x, Ctx(train=train, rng=np.random.default_rng(3), keep=False))
@@ -98,7 +98,7 @@ def test_without_a_backward_pass_outputs_have_the_same_bits(case: LayerCase, tra
 
 @each_layer
 @within("rows", (0, 1, 5))
-def test_shapes(case: LayerCase, rows: int) -> None:
+def test_output_and_gradient_shapes_match_declaration(case: LayerCase, rows: int) -> None:
     s = Subject(case)
     for train in (False, True):
         y, dx, _ = s.run(s.x(rows), s.dy(rows), train)
@@ -110,7 +110,7 @@ def test_shapes(case: LayerCase, rows: int) -> None:
 
 @each_layer
 @each_mode
-def test_no_rows_add_nothing(case: LayerCase, train: bool) -> None:
+def test_empty_batch_adds_no_gradient(case: LayerCase, train: bool) -> None:
     s = Subject(case)
     before = s.rng.standard_normal(s.layout.size)
     assert np.array_equal(s.run(s.x(0), s.dy(0), train, before.copy()).g, before)
@@ -138,7 +138,7 @@ def test_parameters_get_the_same_gradient_where_dx_is_not_wanted(case: LayerCase
 
 
 @each_layer
-def test_evaluation_takes_rows_one_by_one(case: LayerCase) -> None:
+def test_rows_are_independent_in_evaluation(case: LayerCase) -> None:
     s = Subject(case)
     x = s.x()
     whole = s.forward(s.vec, x, train=False)[0]
@@ -160,7 +160,7 @@ def test_float32_stays_float32(case: LayerCase, train: bool) -> None:
 
 @each_layer
 @each_mode
-def test_inputs_are_left_alone(case: LayerCase, train: bool) -> None:
+def test_inputs_are_not_modified(case: LayerCase, train: bool) -> None:
     s = Subject(case)
     x, dy, vec = s.x(), s.dy(), s.vec.copy()
     x0, dy0 = x.copy(), dy.copy()
@@ -207,7 +207,7 @@ def test_buffers_get_rows_times_their_new_value(case: LayerCase, rows: int) -> N
 
 
 @each_layer
-def test_layers_are_small_values(case: LayerCase) -> None:
+def test_layers_are_hashable_and_pickle_small(case: LayerCase) -> None:
     pickled = pickle.dumps(case.layer)
     copy = pickle.loads(pickled)
     assert copy == case.layer
@@ -218,7 +218,7 @@ def test_layers_are_small_values(case: LayerCase) -> None:
 
 
 @each_layer
-def test_layers_are_data(case: LayerCase) -> None:
+def test_layers_round_trip_through_json(case: LayerCase) -> None:
     data = json.loads(json.dumps(encode(case.layer)))
     assert decode_layer(data) == case.layer
 

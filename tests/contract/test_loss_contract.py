@@ -1,4 +1,4 @@
-"""What every loss promises, over the catalogue: a sum over rows, its gradient, weights, dtypes, persistence."""
+"""The contract of every loss in the catalogue: sums, gradients, sample weights, dtypes and serialization."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_sums_add_up_over_parts(case: LossCase) -> None:
 
 
 @each_loss
-def test_no_rows(case: LossCase) -> None:
+def test_empty_batch_gives_zero_sums(case: LossCase) -> None:
     z, y, w = batch(case, 0)
     for weights in (w, None):
         loss, weight, dz = case.loss(z, y, weights)
@@ -54,7 +54,7 @@ def test_no_rows(case: LossCase) -> None:
 
 
 @each_loss
-def test_a_weight_counts_a_row_that_often(case: LossCase) -> None:
+def test_integer_weight_equals_repeating_the_row(case: LossCase) -> None:
     z, y, _ = batch(case)
     times = np.array([0, 1, 2, 3, 1, 0])
     loss, weight, dz = case.loss(z, y, times.astype(float))
@@ -64,7 +64,7 @@ def test_a_weight_counts_a_row_that_often(case: LossCase) -> None:
 
 
 @each_loss
-def test_no_weights_are_weights_of_one(case: LossCase) -> None:
+def test_default_sample_weight_is_one(case: LossCase) -> None:
     z, y, _ = batch(case)
     for got, expected in zip(case.loss(z, y, None), case.loss(z, y, np.ones(ROWS)), strict=True):
         np.testing.assert_allclose(got, expected, rtol=1e-12)
@@ -85,7 +85,7 @@ def test_float32_stays_float32_and_sums_are_float64(case: LossCase, weighted: bo
 
 
 @each_loss
-def test_inputs_are_left_alone(case: LossCase) -> None:
+def test_inputs_are_not_modified(case: LossCase) -> None:
     z, y, w = batch(case)
     copies = [a.copy() for a in (z, y, w)]
     for a in (z, y, w):
@@ -96,7 +96,7 @@ def test_inputs_are_left_alone(case: LossCase) -> None:
 
 
 @each_loss
-def test_targets_of_another_shape_are_refused(case: LossCase) -> None:
+def test_targets_of_another_shape_are_rejected(case: LossCase) -> None:
     z, y, _ = batch(case)
     for wrong in (y[:-1], np.stack([y, y], axis=-1)):
         with pytest.raises(ValueError, match=type(case.loss).__name__):
@@ -104,7 +104,7 @@ def test_targets_of_another_shape_are_refused(case: LossCase) -> None:
 
 
 @each_loss
-def test_weights_of_another_shape_are_refused(case: LossCase) -> None:
+def test_weights_of_another_shape_are_rejected(case: LossCase) -> None:
     z, y, w = batch(case)
     for wrong in (w[:, None], w[:-1], w[:1]):
         with pytest.raises(ValueError, match=r"Sample weights must have shape \(6,\)"):
@@ -112,7 +112,7 @@ def test_weights_of_another_shape_are_refused(case: LossCase) -> None:
 
 
 @each_loss
-def test_check_takes_what_fits_and_link_keeps_shapes(case: LossCase) -> None:
+def test_check_accepts_valid_shapes_and_link_keeps_them(case: LossCase) -> None:
     z, y, _ = batch(case)
     case.loss.check(case.out_shape, target_shape=y.shape[1:])
     assert case.loss.link(z).shape == (len(z), *case.loss.predicted(case.out_shape))
@@ -121,7 +121,7 @@ def test_check_takes_what_fits_and_link_keeps_shapes(case: LossCase) -> None:
 
 
 @each_loss
-def test_losses_are_small_values_and_data(case: LossCase) -> None:
+def test_losses_round_trip_through_pickle_and_json(case: LossCase) -> None:
     assert pickle.loads(pickle.dumps(case.loss)) == case.loss
     assert hash(case.loss) == hash(pickle.loads(pickle.dumps(case.loss)))
     assert decode_loss(json.loads(json.dumps(encode(case.loss)))) == case.loss

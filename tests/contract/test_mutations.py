@@ -1,6 +1,6 @@
-"""Changed entries of configurations and of model folders: each is taken, or gives one clear error.
+"""Randomly corrupted configurations and models either load or raise a clear error.
 
-SPARKDL_DRAW=7 tries others; a failure names the one that caused it.
+Set SPARKDL_DRAW=7 to try other mutations.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def places(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[Any, ...]]:
 
 
 def changed(value: Any, rng: np.random.Generator) -> tuple[Any, str]:
-    """A copy in which one entry is another value or, one time in five, is missing; and which."""
+    """Replace or delete one random entry in a copy. Return the copy and a description of the change."""
     value, found = copy.deepcopy(value), list(places(value))
     path, new = found[rng.integers(len(found))], VALUES[rng.integers(len(VALUES))]
     parent = value
@@ -53,7 +53,7 @@ def changed(value: Any, rng: np.random.Generator) -> tuple[Any, str]:
 
 
 @pytest.mark.parametrize("path", CONFIGURATIONS, ids=lambda path: path.stem)
-def test_changed_configurations(path: Path) -> None:
+def test_mutated_config_loads_or_raises_config_error(path: Path) -> None:
     table, rng = tomllib.loads(path.read_text()), np.random.default_rng(DRAW)
     for _ in range(CHANGES):
         other, what = changed(table, rng)
@@ -65,15 +65,15 @@ def test_changed_configurations(path: Path) -> None:
             pytest.fail(f"{what} (SPARKDL_DRAW={DRAW}): {type(e).__name__}: {e}")
 
 
-def test_changed_models(tmp_path: Path) -> None:
-    """Changed by hand, without the checksum."""
+def test_mutated_model_loads_or_raises_sparkdl_error(tmp_path: Path) -> None:
+    """The checksum is removed, as after manual editing."""
     rows = blobs(60)
     spec = sparkdl.DataSpec(features=("features",), label="label", standardize=True)
     sparkdl.fit(rows, mlp(), spec, training=Training(epochs=1)).save(str(tmp_path / "model"))
     check_models(tmp_path / "model", rows)
 
 
-def test_changed_models_of_tables(tmp_path: Path) -> None:
+def test_mutated_tabular_model_loads_or_raises_sparkdl_error(tmp_path: Path) -> None:
     rng = np.random.default_rng(1)
     rows = pa.table(
         {"a": rng.standard_normal(80), "b": [f"v{i % 7}" for i in range(80)], "label": [i % 2 for i in range(80)]}

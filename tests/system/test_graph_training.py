@@ -1,4 +1,4 @@
-"""Whole trainings, on threads without a JVM, of what is no plain classifier: words, auto-encoders, several outputs."""
+"""End-to-end local training of text models, autoencoders and multi-output networks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TRAINING = sparkdl.Training(epochs=6)
 ADAM = optim.Adam(lr=0.02)
 
 
-def test_words_through_an_embedding_and_an_lstm() -> None:
+def test_embedding_and_lstm_learn_from_tokens() -> None:
     words = RNG.integers(1, 6, (300, 8))
     words[np.arange(8) >= RNG.integers(3, 9, 300)[:, None]] = 0
     table = pa.table({"words": list(words), "first": words[:, 0]})
@@ -26,7 +26,7 @@ def test_words_through_an_embedding_and_an_lstm() -> None:
     assert model.evaluate(table)["accuracy"] > 0.95
 
 
-def test_an_auto_encoder_needs_no_targets(tmp_path: Path) -> None:
+def test_auto_encoder_needs_no_targets(tmp_path: Path) -> None:
     x = 0.3 * RNG.standard_normal((300, 2)) @ RNG.standard_normal((2, 6))
     table = pa.table({"x": list(x), "unread": np.zeros(300)})
     nodes = [nn.Node("code", "input", nn.Dense(2)), nn.Node("decoded", "code", nn.Dense(6))]

@@ -1,4 +1,4 @@
-"""Searches on Spark: trials as tasks over one spool, lost ones as results, nothing left behind."""
+"""Hyperparameter search on Spark: shared data, killed trials and cleanup."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.search_cases import SPACE, SPEC, fragile
 from tests.support.spark_processes import ROOT
 
 
-def test_trials_are_tasks_over_one_spool(spark: SparkSession, caplog: pytest.LogCaptureFixture) -> None:
+def test_trials_share_one_materialization_and_clean_up(spark: SparkSession, caplog: pytest.LogCaptureFixture) -> None:
     context, rows = spark.sparkContext, blobs(160)
     folder, scratch = Path(context._temp_dir), Path(str(context.getConf().get("spark.local.dir")))
     before = set(folder.iterdir()), set(context._jsc.getPersistentRDDs())
@@ -36,7 +36,7 @@ def test_trials_are_tasks_over_one_spool(spark: SparkSession, caplog: pytest.Log
 
 
 @pytest.mark.long
-def test_a_trial_that_kills_its_worker_is_a_result(spark: SparkSession) -> None:
+def test_killed_worker_is_recorded_as_failed_trial(spark: SparkSession) -> None:
     ways = ["killed", "well", "cannot be built"]
     df = spark.createDataFrame(blobs(80))
     found = search(df, fragile, SPEC, {"model.how": ways}, sampler=GridSearch(), training=Training(epochs=1))
@@ -49,7 +49,7 @@ def test_a_trial_that_kills_its_worker_is_a_result(spark: SparkSession) -> None:
 
 
 @pytest.mark.long
-def test_a_trial_may_have_several_workers(spark: SparkSession) -> None:
+def test_trial_may_have_several_workers(spark: SparkSession) -> None:
     rows, space = blobs(80), {"optimizer.lr": [0.01, 0.1]}
     common: dict[str, Any] = {"sampler": GridSearch(), "training": Training(epochs=1)}
     found = search(spark.createDataFrame(rows), "mlp", SPEC, space, workers=2, strategy=AllReduce(), **common)
@@ -59,7 +59,7 @@ def test_a_trial_may_have_several_workers(spark: SparkSession) -> None:
 
 
 @pytest.mark.long
-def test_the_shipped_configuration_searches_saves_and_tests(spark: SparkSession, tmp_path: Path) -> None:
+def test_shipped_configuration_searches_saves_and_tests(spark: SparkSession, tmp_path: Path) -> None:
     small = {
         "training.epochs": 1,
         "tune.sampler": '{ name = "random", trials = 2 }',
@@ -72,6 +72,6 @@ def test_the_shipped_configuration_searches_saves_and_tests(spark: SparkSession,
     outcome = run_tuning(config, spark, lines.append)
     assert len(lines) == 2
     report = outcome.report()
-    assert ("those of the file" in report) is (outcome.search.best.trial.number == 0)
+    assert ("no trial beat" in report) is (outcome.search.best.trial.number == 0)
     assert "test accuracy 0." in report
     assert f"model: {tmp_path}/model" in report

@@ -17,9 +17,9 @@ from sparkdl.nn.layers.pooling import MaxPool2D
 from sparkdl.nn.layers.shape import Flatten, Reshape
 from sparkdl.ops.activation import relu, relu_grad
 
-__all__ = ["EXACT", "OWNERS", "chain"]
+__all__ = ["EXACT", "NEW_OUTPUT_LAYERS", "fuse_layers"]
 
-OWNERS = (Conv2D, Conv3D, Dense, MaxPool2D)  # y is a new array that only the next layer sees
+NEW_OUTPUT_LAYERS = (Conv2D, Conv3D, Dense, MaxPool2D)  # y is a new array that only the next layer sees
 VIEWS = (Flatten, Reshape)  # y is x in another shape
 
 
@@ -33,10 +33,10 @@ class _BatchNormReLU(Layer):
         return self.norm.out_shape(in_shape)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
-        return self.norm.normalise(p, x, ctx, relu=True)
+        return self.norm.fused_forward(p, x, ctx, relu=True)
 
     def backward(self, p: Params, cache: Any, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return self.norm.denormalise(p, cache, dy, g, ctx, relu=True)
+        return self.norm.fused_backward(p, cache, dy, g, ctx, relu=True)
 
 
 @dataclass(frozen=True)
@@ -57,7 +57,9 @@ class _ReLUInPlace(Layer):
 EXACT = (ReLU, _ReLUInPlace, MaxPool2D, *VIEWS)  # outputs are input values or zeros, so nothing is rounded
 
 
-def chain(named: Sequence[tuple[str, Layer]], owners: tuple[type[Layer], ...] = OWNERS) -> list[tuple[str, Layer]]:
+def fuse_layers(
+    named: Sequence[tuple[str, Layer]], owners: tuple[type[Layer], ...] = NEW_OUTPUT_LAYERS
+) -> list[tuple[str, Layer]]:
     """Fuse adjacent layers. A fused layer keeps the name of the first layer that it replaces.
 
     A ReLU before max pooling is moved after it, where it has fewer values to process.

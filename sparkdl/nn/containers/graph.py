@@ -12,12 +12,12 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
+from sparkdl.fields import check_choice
 from sparkdl.inputs import Input
 from sparkdl.nn.containers.sequential import Child, Container, run_backward, run_forward
-from sparkdl.nn.cost import Cost, sums_of_products, tree
+from sparkdl.nn.cost import Cost, dot_product_cost, reduction_depth
 from sparkdl.nn.gradients import wanted
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params
-from sparkdl.nn.layers._window import check_choice
 
 __all__ = ["MERGES", "Graph", "Merge", "Node", "merge", "merge_cost", "merge_grad", "merged_shape"]
 
@@ -60,8 +60,10 @@ def merge_cost(how: str, shapes: Sequence[Shape]) -> Cost:
     if k == 1:
         return Cost()
     if how == "matmul":
-        return sums_of_products(n, shapes[0][-1], bias=False).then(Cost(moved=sum(map(math.prod, shapes)) + n))
-    return Cost(moved=2 * n) if how in CONCAT_AXES else Cost(work=(k - 1) * n, depth=tree(k), moved=(k + 1) * n)
+        return dot_product_cost(n, shapes[0][-1], bias=False).then(Cost(moved=sum(map(math.prod, shapes)) + n))
+    return (
+        Cost(moved=2 * n) if how in CONCAT_AXES else Cost(work=(k - 1) * n, depth=reduction_depth(k), moved=(k + 1) * n)
+    )
 
 
 def merge(how: str, xs: Sequence[Array]) -> tuple[Array, Any]:
@@ -352,16 +354,16 @@ class _SharedBuffers:
             target += total / uses
 
     def _redirect_buffers(self, g: Grads, buffers: set[str], uses: int, path: str) -> Grads:
-        tree: dict[str, Any] = {}
+        reduction_depth: dict[str, Any] = {}
         for key, value in g.items():
             if isinstance(value, MutableMapping):
-                tree[key] = self._redirect_buffers(value, buffers, uses, f"{path}{key}/")
+                reduction_depth[key] = self._redirect_buffers(value, buffers, uses, f"{path}{key}/")
             elif path + key in buffers:
-                tree[key] = np.zeros_like(value)
-                self.moved.append((value, tree[key], uses))
+                reduction_depth[key] = np.zeros_like(value)
+                self.moved.append((value, reduction_depth[key], uses))
             else:
-                tree[key] = value
-        return tree
+                reduction_depth[key] = value
+        return reduction_depth
 
 
 def _find_owner(node: Node) -> str | None:

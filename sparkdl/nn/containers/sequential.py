@@ -17,7 +17,7 @@ from typing_extensions import Self
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidTypeError, InvalidValueError
-from sparkdl.nn.containers._fusion import OWNERS, chain
+from sparkdl.nn.containers._fusion import NEW_OUTPUT_LAYERS, fuse_layers
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import wanted, zero_untouched
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec, kind_of
@@ -94,7 +94,7 @@ class Chain:
     """The executable form of a sequence of (name, layer) pairs, with adjacent layers fused where possible."""
 
     def __init__(self, named: Sequence[tuple[str, Layer]]) -> None:
-        self.named = chain(named, (*OWNERS, Residual))
+        self.named = fuse_layers(named, (*NEW_OUTPUT_LAYERS, Residual))
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, list[Any]]:
         """Run the layers in order. Return the output and each layer's cache."""
@@ -299,7 +299,7 @@ def _owns_output(body: Layer) -> bool:
     """Return whether a layer's output is a new array that no cache refers to, so that it can be overwritten."""
     while isinstance(body, Sequential) and body.layers:
         body = body.layers[-1]
-    return isinstance(body, (*OWNERS, BatchNorm))
+    return isinstance(body, (*NEW_OUTPUT_LAYERS, BatchNorm))
 
 
 def _validate_layers(owner: Layer, layers: Any) -> tuple[Layer, ...]:

@@ -1,7 +1,4 @@
-"""Activation layers. None has parameters; each keeps its output for the backward pass.
-
-Relatives of ReLU, and activations of one formula each. None has parameters.
-"""
+"""Activation functions without parameters. The output has the shape of the input."""
 
 from __future__ import annotations
 
@@ -10,8 +7,8 @@ from dataclasses import dataclass
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.cost import Cost, tree
-from sparkdl.nn.layer import Ctx, Grads, Layer, Params, priced
+from sparkdl.nn.cost import Cost, reduction_depth
+from sparkdl.nn.layer import Ctx, Grads, Layer, Params, add_memory_cost
 from sparkdl.ops import activation as act
 from sparkdl.ops import softmax as soft
 from sparkdl.ops.gelu import gelu, gelu_grad, gelu_tanh, gelu_tanh_grad
@@ -36,7 +33,7 @@ __all__ = [
 
 @dataclass(frozen=True)
 class ReLU(Layer):
-    """y = max(x, 0). x, y (N, ...). The derivative at 0 is 0."""
+    """Rectified linear unit, applied element-wise: `y = max(x, 0)`. The gradient at 0 is 0."""
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return in_shape
@@ -51,7 +48,7 @@ class ReLU(Layer):
 
 @dataclass(frozen=True)
 class Tanh(Layer):
-    """y = tanh x. x, y (N, ...)."""
+    """Hyperbolic tangent, applied element-wise: `y = tanh(x)`."""
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return in_shape
@@ -66,7 +63,10 @@ class Tanh(Layer):
 
 @dataclass(frozen=True)
 class Sigmoid(Layer):
-    """y = 1 / (1 + e^-x). x, y (N, ...). At the end of a classifier leave it out: BinaryCrossEntropy takes logits."""
+    """Logistic sigmoid, applied element-wise: `y = 1 / (1 + exp(-x))`.
+
+    Do not end a classifier with this layer, because `BinaryCrossEntropy` expects logits.
+    """
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return in_shape
@@ -81,13 +81,14 @@ class Sigmoid(Layer):
 
 @dataclass(frozen=True)
 class Softmax(Layer):
-    """y_k = e^x_k / sum_j e^x_j over the last axis. x, y (N, ..., K).
+    """Softmax over the last axis: `y_k = exp(x_k) / sum_j exp(x_j)`.
 
-    At the end of a classifier leave it out: SoftmaxCrossEntropy takes logits, and links them to probabilities.
+    Do not end a classifier with this layer. `SoftmaxCrossEntropy` expects logits and converts them to probabilities for
+    prediction.
     """
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return _with_last_axis(self, in_shape)
+        return _require_last_axis(self, in_shape)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
         y = soft.softmax(x)
@@ -97,17 +98,19 @@ class Softmax(Layer):
         return soft.softmax_grad(cache, dy)
 
     def cost(self, in_shape: Shape) -> Cost:
-        """For K numbers the maximum, differences, exponentials, their sum, quotients."""
+        """Count the maximum, subtraction, exponential, sum and division over the last axis."""
         k = self.out_shape(in_shape)[-1]
-        return priced(self, in_shape, Cost(work=math.prod(in_shape[:-1]) * (5 * k - 2), depth=2 * tree(k) + 3))
+        return add_memory_cost(
+            self, in_shape, Cost(work=math.prod(in_shape[:-1]) * (5 * k - 2), depth=2 * reduction_depth(k) + 3)
+        )
 
 
 @dataclass(frozen=True)
 class LogSoftmax(Layer):
-    """y_k = x_k - log sum_j e^x_j over the last axis. x, y (N, ..., K)."""
+    """Numerically stable log of the softmax over the last axis: `y_k = x_k - log(sum_j exp(x_j))`."""
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return _with_last_axis(self, in_shape)
+        return _require_last_axis(self, in_shape)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
         y = soft.log_softmax(x)
@@ -117,21 +120,27 @@ class LogSoftmax(Layer):
         return soft.log_softmax_grad(cache, dy)
 
     def cost(self, in_shape: Shape) -> Cost:
-        """For K numbers the maximum, differences, exponentials, their sum, its logarithm, differences."""
+        """Count the maximum, exponential, sum, logarithm and two subtractions over the last axis."""
         k = self.out_shape(in_shape)[-1]
-        return priced(self, in_shape, Cost(work=math.prod(in_shape[:-1]) * (5 * k - 1), depth=2 * tree(k) + 4))
+        return add_memory_cost(
+            self, in_shape, Cost(work=math.prod(in_shape[:-1]) * (5 * k - 1), depth=2 * reduction_depth(k) + 4)
+        )
 
 
-def _with_last_axis(layer: Layer, in_shape: Shape) -> Shape:
-    """in_shape, if it has a last axis other than the batch's to normalise over."""
+def _require_last_axis(layer: Layer, in_shape: Shape) -> Shape:
+    """Return `in_shape`, or raise ValueError if samples are scalars."""
     if not in_shape:
-        raise InvalidValueError(f"{layer} normalises over the last axis of (N, ..., K); got samples of shape ().")
+        raise InvalidValueError(f"{layer} normalizes over the last axis of (N, ..., K); got samples of shape ().")
     return in_shape
 
 
 @dataclass(frozen=True)
 class LeakyReLU(Layer):
-    """y = x where x > 0, else slope x (Maas et al. 2013). x, y (N, ...). The derivative at 0 is `slope`."""
+    """Leaky ReLU, applied element-wise: `y = x if x > 0 else slope * x` (Maas et al. 2013).
+
+    Args:
+        slope: Non-negative slope for negative inputs. It is also the gradient at 0.
+    """
 
     slope: float = 0.01
 
@@ -152,7 +161,11 @@ class LeakyReLU(Layer):
 
 @dataclass(frozen=True)
 class ELU(Layer):
-    """y = x where x > 0, else alpha (e^x - 1) (Clevert et al. 2016). x, y (N, ...)."""
+    """Exponential linear unit: `y = x if x > 0 else alpha * (exp(x) - 1)` (Clevert et al. 2016).
+
+    Args:
+        alpha: Non-negative scale of the negative part, which saturates at `-alpha`.
+    """
 
     alpha: float = 1.0
 
@@ -173,10 +186,11 @@ class ELU(Layer):
 
 @dataclass(frozen=True)
 class GELU(Layer):
-    """y = x P(Z <= x), Z standard normal (Hendrycks & Gimpel 2016). x, y (N, ...).
+    """Gaussian error linear unit: `y = x * Phi(x)`, with the standard normal CDF Phi (Hendrycks and Gimpel 2016).
 
-    With `tanh` the probability is approximated by (1 + tanh(sqrt(2 / pi) (x + 0.044715 x^3))) / 2, which is cheaper
-    and within 5e-4.
+    Args:
+        tanh: Whether to approximate Phi by `(1 + tanh(sqrt(2 / pi) * (x + 0.044715 * x^3))) / 2`, which is cheaper and
+            accurate to 5e-4.
     """
 
     tanh: bool = False
@@ -185,8 +199,8 @@ class GELU(Layer):
         return in_shape
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Array]]:
-        y, share = (gelu_tanh if self.tanh else gelu)(x)
-        return y, (x, share)
+        y, cdf = (gelu_tanh if self.tanh else gelu)(x)
+        return y, (x, cdf)
 
     def backward(self, p: Params, cache: tuple[Array, Array], dy: Array, g: Grads, ctx: Ctx) -> Array:
         return (gelu_tanh_grad if self.tanh else gelu_grad)(*cache, dy)
@@ -194,7 +208,7 @@ class GELU(Layer):
 
 @dataclass(frozen=True)
 class SiLU(Layer):
-    """y = x / (1 + e^-x), also called swish (Elfwing et al. 2018). x, y (N, ...)."""
+    """Sigmoid linear unit, or swish, applied element-wise: `y = x * sigmoid(x)` (Elfwing et al. 2018)."""
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return in_shape
@@ -209,7 +223,7 @@ class SiLU(Layer):
 
 @dataclass(frozen=True)
 class Softplus(Layer):
-    """y = log(1 + e^x), without overflow. x, y (N, ...)."""
+    """Smooth approximation of ReLU: `y = log(1 + exp(x))`, computed element-wise without overflow."""
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return in_shape
@@ -224,7 +238,7 @@ class Softplus(Layer):
 
 @dataclass(frozen=True)
 class LogSigmoid(Layer):
-    """y = log(1 / (1 + e^-x)), without overflow. x, y (N, ...)."""
+    """Logarithm of the sigmoid: `y = -log(1 + exp(-x))`, computed element-wise without overflow."""
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return in_shape
@@ -239,7 +253,7 @@ class LogSigmoid(Layer):
 
 @dataclass(frozen=True)
 class Log(Layer):
-    """y = log x. x, y (N, ...); x > 0, or y is -inf or NaN. For any x there is `LogSigmoid`."""
+    """Natural logarithm, applied element-wise. Inputs that are not positive give -inf or NaN."""
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return in_shape
@@ -253,7 +267,7 @@ class Log(Layer):
 
 @dataclass(frozen=True)
 class Arctan(Layer):
-    """y = arctan x. x, y (N, ...)."""
+    """Inverse tangent, applied element-wise: `y = arctan(x)`."""
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return in_shape
@@ -267,7 +281,7 @@ class Arctan(Layer):
 
 @dataclass(frozen=True)
 class Arctanh(Layer):
-    """y = arctanh x, the inverse of tanh. x, y (N, ...); |x| < 1, or y is infinite or NaN. For any x: `Arctan`."""
+    """Inverse hyperbolic tangent, applied element-wise. Inputs outside (-1, 1) give infinity or NaN."""
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return in_shape

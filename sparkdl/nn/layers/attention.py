@@ -1,8 +1,4 @@
-"""Attention, positions, and the transformer block. Sequences are x (N, T, D).
-
-Where a layer has a `mask_value`, a step all of whose entries equal it does not count: nothing attends to it, it gets no
-gradient, and it stays what it is, so that the next layer can skip it too.
-"""
+"""Self-attention and positional encoding for sequences of shape (N, T, D)."""
 
 from __future__ import annotations
 
@@ -14,16 +10,17 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.cost import Cost, sums_of_products, tree
-from sparkdl.nn.gradients import add_product, place
-from sparkdl.nn.initializers import GlorotUniform, RandomNormal, SideBySide, Zeros
-from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, priced
-from sparkdl.nn.layers._window import check_sequence, counted, marked, positive
+from sparkdl.fields import check_positive
+from sparkdl.nn.cost import Cost, dot_product_cost, reduction_depth
+from sparkdl.nn.gradients import add_product, get_accumulator
+from sparkdl.nn.initializers import GlorotUniform, PerBlock, RandomNormal, Zeros
+from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
+from sparkdl.nn.layers._window import check_sequence, counted, marked
 from sparkdl.ops.attention import attention, attention_grad
 from sparkdl.ops.int8 import product
 from sparkdl.ops.matmul import matmul
 
-__all__ = ["MultiHeadAttention", "PositionalEncoding", "attending_cost", "by_head", "sinusoids"]
+__all__ = ["MultiHeadAttention", "PositionalEncoding", "attention_cost", "sinusoids", "split_heads"]
 
 
 class _Cache(NamedTuple):
@@ -36,12 +33,20 @@ class _Cache(NamedTuple):
 
 @dataclass(frozen=True)
 class MultiHeadAttention(Layer):
-    """Self-attention of `heads` heads (Vaswani et al. 2017): x (N, T, D) -> y (N, T, D), D a multiple of heads.
+    """Multi-head scaled dot-product self-attention (Vaswani et al. 2017).
 
-        q, k, v = the thirds of x W + b,   P = softmax(q k^T / sqrt(D / heads)) for each head,   y = (P v) Wo + bo
+    With `q, k, v = split(x W + b)`, each head computes `softmax(q k^T / sqrt(D / heads)) v`. The concatenated heads are
+    projected by Wo and bo.
 
-    W (D, 3 D), b (3 D,), Wo (D, D), bo (D,); biases are absent unless `bias`. With `causal`, step t attends to steps
-    0..t only. Steps that equal `mask_value` do not count.
+    Shapes: input and output (N, T, D); parameters W (D, 3 D), b (3 D,), Wo (D, D), bo (D,).
+
+    Args:
+        heads: Number of attention heads. It must divide D.
+        causal: Whether step t attends only to steps 0 to t.
+        mask_value: Steps whose features all equal this value are padding. They are ignored and stay padding in the
+            output. None disables masking.
+        bias: Whether to add a learned bias.
+        init: Initializer for the weights.
     """
 
     heads: int
@@ -51,7 +56,7 @@ class MultiHeadAttention(Layer):
     init: Initializer = GlorotUniform()
 
     def __post_init__(self) -> None:
-        positive("MultiHeadAttention", "heads", self.heads)
+        check_positive("MultiHeadAttention", "heads", self.heads)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         check_sequence("MultiHeadAttention", in_shape)
@@ -64,28 +69,28 @@ class MultiHeadAttention(Layer):
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
         d = self.out_shape(in_shape)[1]
-        specs = {"W": ParamSpec((d, 3 * d), SideBySide(self.init, 3)), "Wo": ParamSpec((d, d), self.init)}
+        specs = {"W": ParamSpec((d, 3 * d), PerBlock(self.init, 3)), "Wo": ParamSpec((d, d), self.init)}
         if self.bias:
             specs |= {"b": ParamSpec((3 * d,), Zeros()), "bo": ParamSpec((d,), Zeros())}
         return specs
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Projections, scores and their factor, softmax, sums of values, the last projection; no step is left out."""
+        """Count the projections and the attention, including masked steps."""
         t, d = self.out_shape(in_shape)
-        inner = attending_cost(self.heads, t, t, d)
-        outer = sums_of_products(3 * t * d, d, self.bias).then(inner).then(sums_of_products(t * d, d, self.bias))
-        between = 2 * 4 * t * d + 4 * self.heads * t * t  # q, k, v and y, scores and shares, written and read
-        return priced(self, in_shape, outer.then(Cost(moved=between)))
+        inner = attention_cost(self.heads, t, t, d)
+        outer = dot_product_cost(3 * t * d, d, self.bias).then(inner).then(dot_product_cost(t * d, d, self.bias))
+        between = 2 * 4 * t * d + 4 * self.heads * t * t  # q, k, v and y, scores and weights, written and read
+        return add_memory_cost(self, in_shape, outer.then(Cost(moved=between)))
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _Cache]:
         keep = counted(x, self.mask_value)
         y, cache = self.attend(p, x, keep, ctx)
         return marked(y, keep, self.mask_value), cache
 
-    def attend(self, p: Params, x: Array, keep: Array | None, ctx: Ctx) -> tuple[Array, _Cache]:
-        """`forward`, where the steps that count, (N, T) or None for all, are known from elsewhere.
+    def attend(self, p: Params, x: Array, keep: Array | None, ctx: Ctx | None = None) -> tuple[Array, _Cache]:
+        """Run the forward pass with an explicit mask `keep` (N, T), which is False at padding.
 
-        The heads together may be narrower than x, where a worker has some of them: W (D, 3 k), Wo (k, D).
+        Under tensor parallelism a worker holds only some heads, so W may be (D, 3 k) and Wo (k, D) with k < D.
         """
         if x.ndim != 3 or x.shape[2] != p["Wo"].shape[1]:
             raise InvalidValueError(f"MultiHeadAttention expects x of shape (N, T, {p['Wo'].shape[1]}); got {x.shape}.")
@@ -103,11 +108,11 @@ class MultiHeadAttention(Layer):
         n, t, d = dy.shape
         inner = (n, t, joined.shape[1])
         drows = marked(dy, keep, 0).reshape(n * t, d)
-        add_product(place(g, "Wo"), joined.T, drows)
+        add_product(get_accumulator(g, "Wo"), joined.T, drows)
         dqkv = np.empty((n * t, 3 * inner[2]), x.dtype)
         dheads, (dq, dk, dv) = self._heads(matmul(drows, p["Wo"].T), inner)[0], self._heads(dqkv, inner)
         attention_grad(qkv[0], qkv[1], qkv[2], P, dheads, dq, dk, dv)
-        add_product(place(g, "W"), x.T, dqkv)
+        add_product(get_accumulator(g, "W"), x.T, dqkv)
         for name, rows in (("bo", drows), ("b", dqkv)):
             if name in p:
                 g[name] += rows.sum(axis=0)
@@ -116,30 +121,37 @@ class MultiHeadAttention(Layer):
         return matmul(dqkv, p["W"].T).reshape(dy.shape)
 
     def _heads(self, rows: Array, shape: Shape) -> Array:
-        """(N T, K D) -> (K, N, h, T, D / h), a view; shape = (N, T, D)."""
-        return by_head(rows, shape, self.heads)
+        """Split K stacked projections (N * T, K * D) into this layer's heads; see `split_heads`."""
+        return split_heads(rows, shape, self.heads)
 
 
-def by_head(rows: Array, shape: Shape, heads: int) -> Array:
-    """(N T, K D) -> (K, N, heads, T, D / heads), a view; shape = (N, T, D)."""
+def split_heads(rows: Array, shape: Shape, heads: int) -> Array:
+    """View K stacked projections (N * T, K * D) as (K, N, heads, T, D / heads), where `shape` is (N, T, D)."""
     n, t, d = shape
     return rows.reshape(n, t, rows.shape[1] // d, heads, d // heads).transpose(2, 0, 3, 1, 4)
 
 
-def attending_cost(heads: int, queries: int, keys: int, width: int) -> Cost:
-    """Scores and their factor, softmax, sums of values."""
+def attention_cost(heads: int, queries: int, keys: int, width: int) -> Cost:
+    """Return the cost of attention without projections: scaled scores, softmax and weighted sums."""
     rows = heads * queries
-    scores = sums_of_products(rows * keys, width // heads, bias=False).then(Cost(work=rows * keys, depth=1))
-    softmax = Cost(work=rows * (5 * keys - 2), depth=2 * tree(keys) + 3)
-    return scores.then(softmax).then(sums_of_products(queries * width, keys, bias=False))
+    scores = dot_product_cost(rows * keys, width // heads, bias=False).then(Cost(work=rows * keys, depth=1))
+    softmax = Cost(work=rows * (5 * keys - 2), depth=2 * reduction_depth(keys) + 3)
+    return scores.then(softmax).then(dot_product_cost(queries * width, keys, bias=False))
 
 
 @dataclass(frozen=True)
 class PositionalEncoding(Layer):
-    """y_t = x_t + P_t: where in the sequence a step stands; x, y (N, T, D).
+    """Adds a position vector to each step of a sequence: `y_t = x_t + P_t`.
 
-    P[t, 2i] = sin(t / 10000^(2i / D)), P[t, 2i + 1] = cos of the same (Vaswani et al. 2017), or, if `learned`, a
-    parameter P (T, D) drawn by `init`, for sequences of this one length. Steps that equal `mask_value` are left alone.
+    By default P is sinusoidal: `P[t, 2i] = sin(t / 10000^(2i / D))`, with cosines at odd indices (Vaswani et al. 2017).
+
+    Shapes: input and output (N, T, D).
+
+    Args:
+        learned: Whether P (T, D) is a trainable parameter instead. This fixes the sequence length.
+        mask_value: Steps whose features all equal this value are padding. They are ignored and stay padding in the
+            output. None disables masking.
+        init: Initializer for a learned P.
     """
 
     learned: bool = False
@@ -170,7 +182,7 @@ class PositionalEncoding(Layer):
 
 @functools.lru_cache(maxsize=8)
 def sinusoids(steps: int, width: int) -> Array:
-    """P (T, D) of `PositionalEncoding`."""
+    """Return the read-only sinusoidal position encodings, of shape (steps, width)."""
     angle = np.arange(steps)[:, None] / 10_000 ** (np.arange(0, width, 2) / width)
     P = np.empty((steps, width))
     P[:, ::2], P[:, 1::2] = np.sin(angle), np.cos(angle[:, : width // 2])

@@ -1,6 +1,6 @@
-"""Several members of an ensemble in one net: they share all weights but a few, and their predictions are averaged.
+"""Ensembles within one network, whose members share most weights.
 
-Wen et al. 2020 (BatchEnsemble, arXiv:2002.06715), Gorishniy et al. 2025 (TabM, arXiv:2410.24210).
+See BatchEnsemble (Wen et al. 2020, arXiv:2002.06715) and TabM (Gorishniy et al. 2025, arXiv:2410.24210).
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ import numpy as np
 
 from sparkdl._typing import Array, Label, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.cost import Cost, sums_of_products
-from sparkdl.nn.gradients import add, place
+from sparkdl.fields import check_positive
+from sparkdl.nn.cost import Cost, dot_product_cost
+from sparkdl.nn.gradients import add, get_accumulator
 from sparkdl.nn.initializers import MemberUniform, Signs, Zeros
-from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, priced
-from sparkdl.nn.layers._window import positive
+from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.losses.basic import Loss, row_weights
 
 __all__ = ["MemberDense", "MemberMean", "Members"]
@@ -25,13 +25,20 @@ __all__ = ["MemberDense", "MemberMean", "Members"]
 
 @dataclass(frozen=True)
 class Members(Layer):
-    """y[n, k] = x[n] * r[k]: x (N, D) -> y (N, count, D), a view of the sample for each member; r (count, D)."""
+    """Gives each ensemble member its own scaled copy of the input: `y[n, k] = x[n] * r[k]`.
+
+    Shapes: input (N, D); output (N, count, D); parameter r (count, D).
+
+    Args:
+        count: Number of ensemble members.
+        init: Initializer for the scales r.
+    """
 
     count: int
     init: Initializer = Signs()
 
     def __post_init__(self) -> None:
-        positive("Members", "count", self.count)
+        check_positive("Members", "count", self.count)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if len(in_shape) != 1:
@@ -45,25 +52,29 @@ class Members(Layer):
         return x[:, None] * p["r"], x
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        add(place(g, "r"), np.einsum("nd,nkd->kd", cache, dy))
+        add(get_accumulator(g, "r"), np.einsum("nd,nkd->kd", cache, dy))
         return np.einsum("nkd,kd->nd", dy, p["r"]) if ctx.dx else dy
 
     def cost(self, in_shape: Shape) -> Cost:
-        return priced(self, in_shape, Cost(work=math.prod(self.out_shape(in_shape)), depth=1))
+        return add_memory_cost(self, in_shape, Cost(work=math.prod(self.out_shape(in_shape)), depth=1))
 
 
 @dataclass(frozen=True)
 class MemberDense(Layer):
-    """y[n, k] = x[n, k] W[k] + b[k]: x (N, K, D) -> y (N, K, units), weights of their own for each member.
+    """Dense layer with separate weights for each ensemble member: `y[n, k] = x[n, k] W[k] + b[k]`.
 
-    W (K, D, units), b (K, units).
+    Shapes: input (N, K, D); output (N, K, units); parameters W (K, D, units), b (K, units).
+
+    Args:
+        units: Number of outputs per member.
+        init: Initializer for the weights.
     """
 
     units: int
     init: Initializer = MemberUniform()
 
     def __post_init__(self) -> None:
-        positive("MemberDense", "units", self.units)
+        check_positive("MemberDense", "units", self.units)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if len(in_shape) != 2:
@@ -81,22 +92,25 @@ class MemberDense(Layer):
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
         x, d = cache.transpose(1, 2, 0), dy.transpose(1, 0, 2)
-        add(place(g, "W"), np.matmul(x, d))
-        add(place(g, "b"), dy.sum(axis=0))
+        add(get_accumulator(g, "W"), np.matmul(x, d))
+        add(get_accumulator(g, "b"), dy.sum(axis=0))
         return np.matmul(d, p["W"].transpose(0, 2, 1)).transpose(1, 0, 2) if ctx.dx else dy
 
     def cost(self, in_shape: Shape) -> Cost:
-        return priced(self, in_shape, sums_of_products(math.prod(self.out_shape(in_shape)), in_shape[1], True))
+        return add_memory_cost(self, in_shape, dot_product_cost(math.prod(self.out_shape(in_shape)), in_shape[1], True))
 
 
 @dataclass(frozen=True)
 class MemberMean(Loss):
-    """The mean of a loss over the members z (N, K, ...) of an ensemble; predictions are the means of theirs.
+    """Averages a loss over the K members of an ensemble: `loss_n = mean_k loss(z[n, k], y_n)`.
 
-    loss_n = 1/K sum_k loss(z[n, k], y_n)
+    The network's output has shape (N, K, ...). The prediction is the mean of the members' predictions.
+
+    Args:
+        loss: The loss applied to each member.
     """
 
-    target = "classes"  # here, as what follows, that of the inner loss
+    target = "classes"  # replaced by the inner loss's value in __post_init__
 
     loss: Loss
 
@@ -133,4 +147,4 @@ class MemberMean(Loss):
         try:
             self.loss.check(out_shape[1:], classes, target_shape)
         except ValueError as e:
-            raise InvalidValueError(f"MemberMean, of each member: {e}") from e
+            raise InvalidValueError(f"MemberMean, per member: {e}") from e

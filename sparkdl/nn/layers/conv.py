@@ -1,7 +1,4 @@
-"""Convolution over images.
-
-Transposed convolution over images.
-"""
+"""2D convolution and transposed convolution."""
 
 from __future__ import annotations
 
@@ -12,20 +9,12 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.cost import Cost, sums_of_products, tree
-from sparkdl.nn.gradients import add, add_product, place, wanted
+from sparkdl.fields import check_choice, check_positive
+from sparkdl.nn.cost import Cost, dot_product_cost, reduction_depth
+from sparkdl.nn.gradients import add, add_product, get_accumulator, wanted
 from sparkdl.nn.initializers import HeNormal, Zeros
-from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, priced
-from sparkdl.nn.layers._window import (
-    NONE,
-    PairLike,
-    check_choice,
-    check_image,
-    check_margin,
-    image_window,
-    out_size,
-    positive,
-)
+from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
+from sparkdl.nn.layers._window import NO_PADDING, PairLike, check_image, check_padding_fits, image_window, out_size
 from sparkdl.ops.algorithms import ALGORITHM_CHOICES, Algorithm, Problem, choose, choose_name
 from sparkdl.ops.conv_transpose import conv2d_transpose, conv2d_transpose_grad_data, conv2d_transpose_grad_weights
 from sparkdl.ops.norm import channel_sum
@@ -37,19 +26,30 @@ __all__ = ["Conv2D", "Conv2DTranspose"]
 
 @dataclass(frozen=True)
 class Conv2D(Layer):
-    """x (N, H, W, C) -> y (N, OH, OW, filters); W (kh, kw, C/groups, filters), b (filters,), absent unless `bias`.
+    """2D convolution over channels-last images.
 
-        y[n, h, w, f] = b[f] + sum_ijc x[n, h*sh - top + i*dh, w*sw - left + j*dw, c] W[i, j, c, f]
+    `y[n, h, w, f] = b[f] + sum_ijc x[n, h*sh - top + i*dh, w*sw - left + j*dw, c] W[i, j, c, f]`
 
-    `kernel`, `stride` and `dilation` are an integer or (height, width). `padding` is "valid" (none), "same"
-    (OH = ceil(H / stride); an odd element goes to the bottom and right, ONNX's SAME_UPPER), p, (ph, pw) or
-    ((top, bottom), (left, right)). With `groups`, the k-th of that many equal slices of the channels meets the k-th
-    slice of the filters only; groups = C is the depthwise convolution. `padding_mode` says what fills the padding:
-    "zeros", "reflect" (mirrored about the edge pixel), "replicate" (the edge pixel) or "circular".
+    Shapes: input (N, H, W, C); output (N, OH, OW, filters); parameters W (kh, kw, C / groups, filters), b (filters,).
 
-    `algorithm` says how it is computed, not what: "auto" leaves that to a rule that looks at the shapes, "tuned" times
-    the candidates once; "im2row", "direct" (stride 1), "fft", "winograd2" and "winograd4" (3x3 at stride 1) take that
-    one (see `sparkdl.ops.algorithms`).
+    Args:
+        filters: Number of output channels.
+        kernel: Kernel size, as an integer or (height, width).
+        stride: Step between windows, as an integer or one per spatial axis.
+        padding: "valid" (none), "same", p, (ph, pw) or ((top, bottom), (left, right)). "same" gives OH = ceil(H /
+            stride) and puts any odd pixel at the bottom and right, like ONNX's SAME_UPPER.
+        dilation: Spacing between kernel elements, as an integer or one per spatial axis.
+        groups: Number of channel groups that are convolved separately. It must divide C and `filters`; `groups=C` is a
+            depthwise convolution.
+        bias: Whether to add a learned bias.
+        init: Initializer for the weights.
+        padding_mode: "zeros", "reflect", "replicate" or "circular", as in PyTorch.
+        algorithm: The implementation. "auto" chooses by shape and "tuned" by timing the candidates once. The candidates
+            are "im2row", "direct" (stride 1), "fft", and "winograd2" and "winograd4" (3x3, stride 1).
+
+    Example:
+        >>> Conv2D(16, 3, stride=2).out_shape((32, 32, 3))
+        (16, 16, 16)
     """
 
     filters: int
@@ -64,8 +64,8 @@ class Conv2D(Layer):
     algorithm: str = "auto"
 
     def __post_init__(self) -> None:
-        positive("Conv2D", "filters", self.filters)
-        positive("Conv2D", "groups", self.groups)
+        check_positive("Conv2D", "filters", self.filters)
+        check_positive("Conv2D", "groups", self.groups)
         if self.filters % self.groups:
             raise InvalidValueError(
                 f"Conv2D(filters={self.filters}, groups={self.groups}): filters must be a multiple of groups."
@@ -77,7 +77,7 @@ class Conv2D(Layer):
     def out_shape(self, in_shape: Shape) -> Shape:
         win = self._window(in_shape)
         if self.padding_mode != "zeros":
-            check_margin("Conv2D", in_shape, win.pads, self.padding_mode)
+            check_padding_fits("Conv2D", in_shape, win.pads, self.padding_mode)
         return (*out_size("Conv2D", in_shape, win), self.filters)
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
@@ -92,12 +92,12 @@ class Conv2D(Layer):
         if x.shape[3] != W.shape[2] * self.groups:
             raise InvalidValueError(
                 f"Conv2D(filters={self.filters}, groups={self.groups}) expects x of shape (N, H, W, "
-                f"{W.shape[2] * self.groups}), as its weights {W.shape} say; got {x.shape}. Channels go last."
+                f"{W.shape[2] * self.groups}) to match its weights {W.shape}; got {x.shape}. Channels go last."
             )
         self.out_shape(x.shape[1:])
         x, size = np.ascontiguousarray(x, W.dtype), (x.shape[1], x.shape[2])
         if self.padding_mode != "zeros":
-            x, win = pad2d(x, win.pads, self.padding_mode), win._replace(pads=NONE)
+            x, win = pad2d(x, win.pads, self.padding_mode), win._replace(pads=NO_PADDING)
         algorithm = self._algorithm(x, win)
         return algorithm.forward(x, W, win, self.groups, p["b"] if self.bias else None), (x, size)
 
@@ -105,14 +105,14 @@ class Conv2D(Layer):
         (x, size), dy = cache, np.ascontiguousarray(dy)
         win = image = self._window((*size, x.shape[3]))
         if self.padding_mode != "zeros":
-            win = win._replace(pads=NONE)
+            win = win._replace(pads=NO_PADDING)
         algorithm = self._algorithm(x, win)
-        if _is_product(win) and self.groups == 1:
-            add_product(place(g, "W"), x.reshape(-1, x.shape[3]).T, dy.reshape(-1, self.filters))
+        if _is_pointwise(win) and self.groups == 1:
+            add_product(get_accumulator(g, "W"), x.reshape(-1, x.shape[3]).T, dy.reshape(-1, self.filters))
         elif wanted(g, "W"):
-            add(place(g, "W"), algorithm.grad_weights(x, dy, win, self.groups))
+            add(get_accumulator(g, "W"), algorithm.grad_weights(x, dy, win, self.groups))
         if self.bias:
-            add(place(g, "b"), channel_sum(dy))
+            add(get_accumulator(g, "b"), channel_sum(dy))
         if not ctx.dx:
             return dy
         dx = algorithm.grad_data(dy, p["W"], (x.shape[1], x.shape[2]), win, self.groups)
@@ -120,10 +120,10 @@ class Conv2D(Layer):
 
     def cost(self, in_shape: Shape) -> Cost:
         taps = math.prod(self._window(in_shape).kernel) * in_shape[2] // self.groups
-        return priced(self, in_shape, sums_of_products(math.prod(self.out_shape(in_shape)), taps, self.bias))
+        return add_memory_cost(self, in_shape, dot_product_cost(math.prod(self.out_shape(in_shape)), taps, self.bias))
 
     def settled(self, shape: Shape, dtype: str) -> Conv2D:
-        """Returns the same layer, computed for any number of rows as for inputs of this shape (N, H, W, C)."""
+        """Return a copy that always uses the algorithm chosen for `shape` (N, H, W, C), at any batch size."""
         problem = Problem(tuple(shape), self.filters, self._window(shape[1:]), self.groups, dtype)
         return replace(self, algorithm=choose_name(self.algorithm, problem))
 
@@ -139,21 +139,32 @@ class Conv2D(Layer):
         return win
 
 
-def _is_product(win: Window) -> bool:
-    """Whether the pixels as they lie are the rows of a matrix product."""
+def _is_pointwise(win: Window) -> bool:
+    """Return whether the convolution is 1x1 with no stride or padding, and so a plain matrix product."""
     return win == Window((1, 1))
 
 
 @dataclass(frozen=True)
 class Conv2DTranspose(Layer):
-    """x (N, H, W, C) -> y (N, OH, OW, filters); W (kh, kw, C/groups, filters), b (filters,), absent unless `bias`.
+    """Transposed 2D convolution, the adjoint of `Conv2D`, for learned upsampling (Zeiler et al. 2010).
 
-        y[n, h*sh - top + i*dh, w*sw - left + j*dw, f] += sum_c x[n, h, w, c] W[i, j, c, f],   and y += b
+    `y[n, h*sh - top + i*dh, w*sw - left + j*dw, f] += sum_c x[n, h, w, c] W[i, j, c, f]`, plus the bias.
 
-    the adjoint of a convolution from y to x with the same options (Zeiler et al. 2010). `padding` "same" gives
-    OH = H * sh. Otherwise padding is what that convolution pads, so it crops here:
-    OH = (H - 1) sh - top - bottom + (kh - 1) dh + 1 + `output_padding`, where output_padding, less than the stride,
-    tells apart the image sizes that the convolution maps to one H.
+    Shapes: input (N, H, W, C); output (N, OH, OW, filters); parameters W (kh, kw, C / groups, filters), b (filters,).
+
+    Args:
+        filters: Number of output channels.
+        kernel: Kernel size, as an integer or (height, width).
+        stride: Upsampling factor, as an integer or (height, width).
+        padding: "same" gives OH = H * sh. "valid", p, (ph, pw) or ((top, bottom), (left, right)) crop the output to `OH
+            = (H - 1) * sh - top - bottom + (kh - 1) * dh + 1 + output_padding`.
+        output_padding: Extra size added at the end of each output axis. It must be less than the stride, and 0 with
+            "same" padding.
+        dilation: Spacing between kernel elements, as an integer or one per spatial axis.
+        groups: Number of channel groups that are convolved separately. It must divide C and `filters`; `groups=C` is a
+            depthwise convolution.
+        bias: Whether to add a learned bias.
+        init: Initializer for the weights.
     """
 
     filters: int
@@ -167,24 +178,23 @@ class Conv2DTranspose(Layer):
     init: Initializer = HeNormal()
 
     def __post_init__(self) -> None:
-        positive("Conv2DTranspose", "filters", self.filters)
-        positive("Conv2DTranspose", "groups", self.groups)
+        check_positive("Conv2DTranspose", "filters", self.filters)
+        check_positive("Conv2DTranspose", "groups", self.groups)
         if self.filters % self.groups:
             raise InvalidValueError(
                 f"Conv2DTranspose(filters={self.filters}, groups={self.groups}): filters must be a multiple of groups."
             )
-        win, extra = self._window((1, 1)), self._extra()
+        win, extra = self._window((1, 1)), self._output_padding()
         if any(e >= s for e, s in zip(extra, win.stride, strict=True)):
             raise InvalidValueError(
-                f"Conv2DTranspose(output_padding={self.output_padding}) must be less than the stride {win.stride}: "
-                f"a whole stride more is another row of x."
+                f"Conv2DTranspose(output_padding={self.output_padding}) must be less than the stride {win.stride}."
             )
         if self.padding == "same" and extra != (0, 0):
             raise InvalidValueError('Conv2DTranspose: "same" fixes the output size; leave output_padding at 0.')
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        self._check(in_shape)
-        size = self._size((in_shape[0], in_shape[1]))
+        self._check_input(in_shape)
+        size = self._output_size((in_shape[0], in_shape[1]))
         if min(size) < 1:
             raise InvalidValueError(
                 f"Conv2DTranspose: padding {self.padding} crops all of the output of samples {in_shape}."
@@ -192,7 +202,7 @@ class Conv2DTranspose(Layer):
         return (*size, self.filters)
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        self._check(in_shape)
+        self._check_input(in_shape)
         kernel = self._window((1, 1)).kernel
         specs = {"W": ParamSpec((*kernel, in_shape[2] // self.groups, self.filters), self.init)}
         if self.bias:
@@ -204,7 +214,7 @@ class Conv2DTranspose(Layer):
         if x.shape[3] != W.shape[2] * self.groups:
             raise InvalidValueError(
                 f"Conv2DTranspose(filters={self.filters}, groups={self.groups}) expects x of shape (N, H, W, "
-                f"{W.shape[2] * self.groups}), as its weights {W.shape} say; got {x.shape}. Channels go last."
+                f"{W.shape[2] * self.groups}) to match its weights {W.shape}; got {x.shape}. Channels go last."
             )
         x = np.ascontiguousarray(x, W.dtype)
         bias = p["b"] if self.bias else None
@@ -219,15 +229,15 @@ class Conv2DTranspose(Layer):
         return conv2d_transpose_grad_data(dy, p["W"], win, self.groups) if ctx.dx else dy
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Every product is added to an output that starts at the bias or at zero."""
+        """Count one multiplication and one addition for each pair of input value and weight."""
         win = self._window((1, 1))
         madds = math.prod(in_shape) * math.prod(win.kernel) * self.filters // self.groups
         # The elements of a window that meet in one output lie stride / gcd(stride, dilation) apart.
         axes = zip(in_shape, win.kernel, win.stride, win.dilation, strict=False)
         overlapping = math.prod(min(n, -(-k * math.gcd(s, d) // s)) for n, k, s, d in axes) * in_shape[2] // self.groups
-        return priced(self, in_shape, Cost(madds, 2 * madds, 1 + tree(overlapping + 1)))
+        return add_memory_cost(self, in_shape, Cost(madds, 2 * madds, 1 + reduction_depth(overlapping + 1)))
 
-    def _check(self, in_shape: Shape) -> None:
+    def _check_input(self, in_shape: Shape) -> None:
         check_image("Conv2DTranspose", in_shape)
         if in_shape[2] % self.groups:
             raise InvalidValueError(
@@ -235,17 +245,17 @@ class Conv2DTranspose(Layer):
                 f"samples are {in_shape}."
             )
 
-    def _extra(self) -> Pair:
+    def _output_padding(self) -> Pair:
         return pair("Conv2DTranspose: output_padding", self.output_padding, 0)
 
     def _window(self, out_size: Pair) -> Window:
-        """The window of the convolution from an output (OH, OW) back to the input."""
+        """Return the window of the forward convolution that maps this layer's output to its input."""
         return image_window("Conv2DTranspose", (*out_size, 1), self.kernel, self.stride, self.padding, self.dilation)
 
-    def _size(self, size: Pair) -> Pair:
+    def _output_size(self, size: Pair) -> Pair:
         win = self._window((1, 1))
         if self.padding == "same":
             return size[0] * win.stride[0], size[1] * win.stride[1]
-        axes = zip(size, win.stride, win.pads, win.extent, self._extra(), strict=True)
+        axes = zip(size, win.stride, win.pads, win.extent, self._output_padding(), strict=True)
         oh, ow = ((n - 1) * s - sum(pads) + e + extra for n, s, pads, e, extra in axes)
         return oh, ow

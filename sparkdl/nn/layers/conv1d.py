@@ -1,4 +1,4 @@
-"""Convolution, transposed too, and pooling over sequences: those over images of one row."""
+"""1D convolution and pooling, implemented by the 2D layers on images with one row."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ from typing import Any
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
+from sparkdl.fields import check_positive
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.initializers import HeNormal
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec
-from sparkdl.nn.layers._window import SidePadding, as_image, positive, side_padding
+from sparkdl.nn.layers._window import SidePadding, as_image, side_padding
 from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
 from sparkdl.nn.layers.pooling import AvgPool2D, MaxPool2D
 from sparkdl.ops.pad import PaddingMode
@@ -21,12 +22,24 @@ __all__ = ["AvgPool1D", "Conv1D", "Conv1DTranspose", "MaxPool1D"]
 
 @dataclass(frozen=True)
 class Conv1D(Layer):
-    """x (N, T, C) -> y (N, OT, filters); W (k, C/groups, filters), b (filters,), absent unless `bias`.
+    """1D convolution over channels-last sequences.
 
-        y[n, t, f] = b[f] + sum_ic x[n, t*stride - left + i*dilation, c] W[i, c, f]
+    `y[n, t, f] = b[f] + sum_ic x[n, t*stride - left + i*dilation, c] W[i, c, f]`
 
-    Options are those of `Conv2D`. `padding` is "same", "valid", p, (left, right), or "causal": all on the left, so
-    that y[t] sees nothing after x[t * stride].
+    Shapes: input (N, T, C); output (N, OT, filters); parameters W (kernel, C / groups, filters), b (filters,).
+
+    Args:
+        filters: Number of output channels.
+        kernel: Kernel length.
+        stride: Step between windows.
+        padding: "valid" (none), "same", an integer, (left, right), or "causal", which pads only on the left so that no
+            output depends on later inputs.
+        dilation: Spacing between kernel elements.
+        groups: Number of channel groups that are convolved separately. It must divide C and `filters`; `groups=C` is a
+            depthwise convolution.
+        bias: Whether to add a learned bias.
+        init: Initializer for the weights.
+        padding_mode: "zeros", "reflect", "replicate" or "circular", as in PyTorch.
     """
 
     filters: int
@@ -41,32 +54,32 @@ class Conv1D(Layer):
 
     def __post_init__(self) -> None:
         for name in ("kernel", "stride", "dilation"):
-            positive("Conv1D", name, getattr(self, name))
+            check_positive("Conv1D", name, getattr(self, name))
         try:
-            _ = self._image
+            _ = self._layer2d
         except ValueError as e:
             raise InvalidValueError(str(e).replace("Conv2D", "Conv1D")) from None
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return self._image.out_shape(as_image("Conv1D", in_shape))[1:]
+        return self._layer2d.out_shape(as_image("Conv1D", in_shape))[1:]
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        specs = self._image.specs(as_image("Conv1D", in_shape))
+        specs = self._layer2d.specs(as_image("Conv1D", in_shape))
         return specs | {"W": specs["W"]._replace(shape=specs["W"].shape[1:])}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Pair]]:
         as_image("Conv1D", x.shape[1:])
-        y, cache = self._image.forward(_with_row(p), x[:, None], ctx)
+        y, cache = self._layer2d.forward(_add_height_axis(p), x[:, None], ctx)
         return y[:, 0], cache
 
     def backward(self, p: Params, cache: tuple[Array, Pair], dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return self._image.backward(_with_row(p), cache, dy[:, None], _with_row(g), ctx)[:, 0]
+        return self._layer2d.backward(_add_height_axis(p), cache, dy[:, None], _add_height_axis(g), ctx)[:, 0]
 
     def cost(self, in_shape: Shape) -> Cost:
-        return self._image.cost(as_image("Conv1D", in_shape))
+        return self._layer2d.cost(as_image("Conv1D", in_shape))
 
     @property
-    def _image(self) -> Conv2D:
+    def _layer2d(self) -> Conv2D:
         padding: Padding = (0, 0), (self.dilation * (self.kernel - 1), 0)
         if self.padding != "causal":
             padding = side_padding(self.padding)
@@ -85,11 +98,24 @@ class Conv1D(Layer):
 
 @dataclass(frozen=True)
 class Conv1DTranspose(Layer):
-    """x (N, T, C) -> y (N, OT, filters); W (k, C/groups, filters), b (filters,), absent unless `bias`.
+    """Transposed 1D convolution, the adjoint of `Conv1D`, for learned upsampling.
 
-        y[n, t*stride - left + i*dilation, f] += sum_c x[n, t, c] W[i, c, f],   and y += b
+    `y[n, t*stride - left + i*dilation, f] += sum_c x[n, t, c] W[i, c, f]`, plus the bias.
 
-    Options are those of `Conv2DTranspose`; `padding` is "same" (OT = T * stride), "valid", p, or (left, right).
+    Shapes: input (N, T, C); output (N, OT, filters); parameters W (kernel, C / groups, filters), b (filters,).
+
+    Args:
+        filters: Number of output channels.
+        kernel: Kernel length.
+        stride: Upsampling factor.
+        padding: "same" gives OT = T * stride. "valid" keeps the full output; an integer or (left, right) crops it.
+        output_padding: Extra size added at the end of each output axis. It must be less than the stride, and 0 with
+            "same" padding.
+        dilation: Spacing between kernel elements.
+        groups: Number of channel groups that are convolved separately. It must divide C and `filters`; `groups=C` is a
+            depthwise convolution.
+        bias: Whether to add a learned bias.
+        init: Initializer for the weights.
     """
 
     filters: int
@@ -104,32 +130,32 @@ class Conv1DTranspose(Layer):
 
     def __post_init__(self) -> None:
         for name in ("kernel", "stride", "dilation"):
-            positive("Conv1DTranspose", name, getattr(self, name))
+            check_positive("Conv1DTranspose", name, getattr(self, name))
         try:
-            _ = self._image
+            _ = self._layer2d
         except ValueError as e:
             raise InvalidValueError(str(e).replace("Conv2D", "Conv1D")) from None
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return self._image.out_shape(as_image("Conv1DTranspose", in_shape))[1:]
+        return self._layer2d.out_shape(as_image("Conv1DTranspose", in_shape))[1:]
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        specs = self._image.specs(as_image("Conv1DTranspose", in_shape))
+        specs = self._layer2d.specs(as_image("Conv1DTranspose", in_shape))
         return specs | {"W": specs["W"]._replace(shape=specs["W"].shape[1:])}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
         as_image("Conv1DTranspose", x.shape[1:])
-        y, cache = self._image.forward(_with_row(p), x[:, None], ctx)
+        y, cache = self._layer2d.forward(_add_height_axis(p), x[:, None], ctx)
         return y[:, 0], cache
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return self._image.backward(_with_row(p), cache, dy[:, None], _with_row(g), ctx)[:, 0]
+        return self._layer2d.backward(_add_height_axis(p), cache, dy[:, None], _add_height_axis(g), ctx)[:, 0]
 
     def cost(self, in_shape: Shape) -> Cost:
-        return self._image.cost(as_image("Conv1DTranspose", in_shape))
+        return self._layer2d.cost(as_image("Conv1DTranspose", in_shape))
 
     @property
-    def _image(self) -> Conv2DTranspose:
+    def _layer2d(self) -> Conv2DTranspose:
         return Conv2DTranspose(
             self.filters,
             (1, self.kernel),
@@ -145,7 +171,17 @@ class Conv1DTranspose(Layer):
 
 @dataclass(frozen=True)
 class MaxPool1D(Layer):
-    """x (N, T, C) -> y (N, OT, C): the largest value of each window; options as for `MaxPool2D`."""
+    """1D max pooling.
+
+    Shapes: input (N, T, C); output (N, OT, C).
+
+    Args:
+        size: Window length.
+        stride: Step between windows. Defaults to `size`.
+        padding: "valid" (none), "same", an integer or (left, right).
+        ceil_mode: Whether to round the output size up, keeping a partial last window if it starts inside the input.
+        dilation: Spacing between kernel elements.
+    """
 
     size: int = 2
     stride: int | None = None
@@ -154,31 +190,41 @@ class MaxPool1D(Layer):
     dilation: int = 1
 
     def __post_init__(self) -> None:
-        positive("MaxPool1D", "dilation", self.dilation)
+        check_positive("MaxPool1D", "dilation", self.dilation)
         _check_pool(self)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return self._image.out_shape(as_image("MaxPool1D", in_shape))[1:]
+        return self._layer2d.out_shape(as_image("MaxPool1D", in_shape))[1:]
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Pair]]:
         as_image("MaxPool1D", x.shape[1:])
-        y, cache = self._image.forward(p, x[:, None], ctx)
+        y, cache = self._layer2d.forward(p, x[:, None], ctx)
         return y[:, 0], cache
 
     def backward(self, p: Params, cache: tuple[Array, Pair], dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return self._image.backward(p, cache, dy[:, None], g, ctx)[:, 0]
+        return self._layer2d.backward(p, cache, dy[:, None], g, ctx)[:, 0]
 
     def cost(self, in_shape: Shape) -> Cost:
-        return self._image.cost(as_image("MaxPool1D", in_shape))
+        return self._layer2d.cost(as_image("MaxPool1D", in_shape))
 
     @property
-    def _image(self) -> MaxPool2D:
+    def _layer2d(self) -> MaxPool2D:
         return MaxPool2D(*_pool_options(self), self.ceil_mode, (1, self.dilation))
 
 
 @dataclass(frozen=True)
 class AvgPool1D(Layer):
-    """x (N, T, C) -> y (N, OT, C): the mean of each window; options as for `AvgPool2D`."""
+    """1D average pooling.
+
+    Shapes: input (N, T, C); output (N, OT, C).
+
+    Args:
+        size: Window length.
+        stride: Step between windows. Defaults to `size`.
+        padding: "valid" (none), "same", an integer or (left, right).
+        ceil_mode: Whether to round the output size up, keeping a partial last window if it starts inside the input.
+        count_include_pad: Whether padding zeros count toward the mean. The overhang from `ceil_mode` never does.
+    """
 
     size: int = 2
     stride: int | None = None
@@ -190,39 +236,39 @@ class AvgPool1D(Layer):
         _check_pool(self)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return self._image.out_shape(as_image("AvgPool1D", in_shape))[1:]
+        return self._layer2d.out_shape(as_image("AvgPool1D", in_shape))[1:]
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Pair]:
         as_image("AvgPool1D", x.shape[1:])
-        y, cache = self._image.forward(p, x[:, None], ctx)
+        y, cache = self._layer2d.forward(p, x[:, None], ctx)
         return y[:, 0], cache
 
     def backward(self, p: Params, cache: Pair, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return self._image.backward(p, cache, dy[:, None], g, ctx)[:, 0]
+        return self._layer2d.backward(p, cache, dy[:, None], g, ctx)[:, 0]
 
     def cost(self, in_shape: Shape) -> Cost:
-        return self._image.cost(as_image("AvgPool1D", in_shape))
+        return self._layer2d.cost(as_image("AvgPool1D", in_shape))
 
     @property
-    def _image(self) -> AvgPool2D:
+    def _layer2d(self) -> AvgPool2D:
         return AvgPool2D(*_pool_options(self), self.ceil_mode, self.count_include_pad)
 
 
 def _pool_options(layer: MaxPool1D | AvgPool1D) -> tuple[Pair, Pair, Padding]:
-    """Size, stride and padding of the pooling over images of one row."""
+    """Return the size, stride and padding of the equivalent 2D pooling layer."""
     return (1, layer.size), (1, layer.size if layer.stride is None else layer.stride), side_padding(layer.padding)
 
 
 def _check_pool(layer: MaxPool1D | AvgPool1D) -> None:
     name = type(layer).__name__
-    positive(name, "size", layer.size)
-    positive(name, "stride", layer.size if layer.stride is None else layer.stride)
+    check_positive(name, "size", layer.size)
+    check_positive(name, "stride", layer.size if layer.stride is None else layer.stride)
     try:
-        _ = layer._image
+        _ = layer._layer2d
     except ValueError as e:
         raise InvalidValueError(str(e).replace("Pool2D", "Pool1D")) from None
 
 
-def _with_row(p: Params) -> dict[str, Any]:
-    """The parameters of a convolution over sequences as those over images: W (1, k, ...), a view."""
+def _add_height_axis(p: Params) -> dict[str, Any]:
+    """View 1D convolution parameters as 2D ones, by adding a leading height axis to W."""
     return {**p, "W": p["W"][None]}

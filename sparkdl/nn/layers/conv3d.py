@@ -1,4 +1,4 @@
-"""Convolution and pooling over volumes, such as scans and short films: x (N, D, H, W, C), channels last."""
+"""3D convolution and pooling over channels-last volumes (N, D, H, W, C), such as scans and video."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.cost import Cost, sums_of_products
-from sparkdl.nn.gradients import add, place, wanted
+from sparkdl.fields import check_positive
+from sparkdl.nn.cost import Cost, dot_product_cost
+from sparkdl.nn.gradients import add, get_accumulator, wanted
 from sparkdl.nn.initializers import HeNormal, Zeros
-from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, priced
-from sparkdl.nn.layers._window import image_window, positive
+from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
+from sparkdl.nn.layers._window import image_window
 from sparkdl.nn.layers.pooling import AvgPool2D, MaxPool2D
 from sparkdl.ops.norm import channel_sum
 from sparkdl.ops.volume import conv3d, conv3d_grad_data, conv3d_grad_weights
@@ -30,13 +31,13 @@ VolumePadding = str | int | Triple | tuple[Pair, Pair, Pair]
 
 
 class _Windows(NamedTuple):
-    """The window over a volume: over its slices, as an image (D, 1), and within a slice (H, W)."""
+    """A 3D window, factored into a window along the depth axis and one over each (H, W) slice."""
 
     depth: Window
     image: Window
 
     def out_size(self, layer: str, in_shape: Shape) -> Triple:
-        """(OD, OH, OW): ValueError where not one window fits."""
+        """Return the output depth, height and width. Raise ValueError if the window does not fit."""
         size = (self.depth.out_size((in_shape[0], 1))[0], *self.image.out_size((in_shape[1], in_shape[2])))
         if min(size) < 1:
             extent = (self.depth.extent[0], *self.image.extent)
@@ -49,13 +50,25 @@ class _Windows(NamedTuple):
 
 @dataclass(frozen=True)
 class Conv3D(Layer):
-    """x (N, D, H, W, C) -> y (N, OD, OH, OW, filters); W (kd, kh, kw, C/groups, filters), b (filters,) if `bias`.
+    """3D convolution over channels-last volumes.
 
-        y[n, d, h, w] = b + sum_ijk x[n, d*sd - front + i*dd, h*sh - top + j*dh, w*sw - left + k*dw] W[i, j, k]
+    `y[n, d, h, w] = b + sum_ijk x[n, d*sd - front + i*dd, h*sh - top + j*dh, w*sw - left + k*dw] W[i, j, k]`
 
-    `kernel`, `stride` and `dilation` are an integer or (depth, height, width), `padding` is "same", "valid", a number,
-    three, or three pairs; options mean what they do in `Conv2D`. It costs what a convolution of OD images with kd C
-    channels does, and copies of their size (see `sparkdl.ops.volume`).
+    It is computed as a 2D convolution of OD images with kd * C channels, which are copied from the input.
+
+    Shapes: input (N, D, H, W, C); output (N, OD, OH, OW, filters); parameters W (kd, kh, kw, C / groups, filters), b
+    (filters,).
+
+    Args:
+        filters: Number of output channels.
+        kernel: Kernel size, as an integer or (depth, height, width).
+        stride: Step between windows, as an integer or (depth, height, width).
+        padding: "valid" (none), "same", an integer, three integers or three (before, after) pairs.
+        dilation: Spacing between kernel elements, as an integer or one per spatial axis.
+        groups: Number of channel groups that are convolved separately. It must divide C and `filters`; `groups=C` is a
+            depthwise convolution.
+        bias: Whether to add a learned bias.
+        init: Initializer for the weights.
     """
 
     filters: int
@@ -68,8 +81,8 @@ class Conv3D(Layer):
     init: Initializer = HeNormal()
 
     def __post_init__(self) -> None:
-        positive("Conv3D", "filters", self.filters)
-        positive("Conv3D", "groups", self.groups)
+        check_positive("Conv3D", "filters", self.filters)
+        check_positive("Conv3D", "groups", self.groups)
         if self.filters % self.groups:
             raise InvalidValueError(
                 f"Conv3D(filters={self.filters}, groups={self.groups}): filters must be a multiple of groups."
@@ -89,7 +102,7 @@ class Conv3D(Layer):
         if x.ndim != 5 or x.shape[4] != W.shape[3] * self.groups:
             raise InvalidValueError(
                 f"Conv3D(filters={self.filters}, groups={self.groups}) expects x of shape (N, D, H, W, "
-                f"{W.shape[3] * self.groups}), as its weights {W.shape} say; got {x.shape}. Channels go last."
+                f"{W.shape[3] * self.groups}) to match its weights {W.shape}; got {x.shape}. Channels go last."
             )
         self.out_shape(x.shape[1:])
         x = np.ascontiguousarray(x, W.dtype)
@@ -98,14 +111,14 @@ class Conv3D(Layer):
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
         x, dy, windows = cache, np.ascontiguousarray(dy), self._windows(cache.shape[1:])
         if wanted(g, "W"):
-            add(place(g, "W"), conv3d_grad_weights(x, dy, *windows, self.groups))
+            add(get_accumulator(g, "W"), conv3d_grad_weights(x, dy, *windows, self.groups))
         if self.bias:
-            add(place(g, "b"), channel_sum(dy))
+            add(get_accumulator(g, "b"), channel_sum(dy))
         return conv3d_grad_data(dy, p["W"], x.shape[1:], *windows, self.groups) if ctx.dx else dy
 
     def cost(self, in_shape: Shape) -> Cost:
         taps = math.prod(self.specs(in_shape)["W"].shape[:-1])
-        return priced(self, in_shape, sums_of_products(math.prod(self.out_shape(in_shape)), taps, self.bias))
+        return add_memory_cost(self, in_shape, dot_product_cost(math.prod(self.out_shape(in_shape)), taps, self.bias))
 
     def _windows(self, in_shape: Shape) -> _Windows:
         _check_volume("Conv3D", in_shape)
@@ -114,15 +127,15 @@ class Conv3D(Layer):
                 f"Conv3D(groups={self.groups}): the channels must be a multiple of groups; samples are {in_shape}."
             )
         options = {"kernel": self.kernel, "stride": self.stride, "dilation": self.dilation}
-        k, s, d = (_triple("Conv3D", name, value) for name, value in options.items())
-        along, within = _paddings("Conv3D", self.padding)
-        depth = image_window("Conv3D", (in_shape[0], 1, 1), (k[0], 1), (s[0], 1), along, (d[0], 1))
-        return _Windows(depth, image_window("Conv3D", in_shape[1:], k[1:], s[1:], within, d[1:]))
+        k, s, d = (_to_triple("Conv3D", name, value) for name, value in options.items())
+        over_depth, over_plane = _split_padding("Conv3D", self.padding)
+        depth = image_window("Conv3D", (in_shape[0], 1, 1), (k[0], 1), (s[0], 1), over_depth, (d[0], 1))
+        return _Windows(depth, image_window("Conv3D", in_shape[1:], k[1:], s[1:], over_plane, d[1:]))
 
 
 @dataclass(frozen=True)
 class _Pool3D(Layer):
-    """Pooling over volumes, first within the slices, then over them: kd + kh kw elements a window, not kd kh kw."""
+    """Base class for separable 3D pooling: first over each (H, W) slice, then along the depth axis."""
 
     size: TripleLike = 2
     stride: TripleLike | None = None
@@ -138,63 +151,83 @@ class _Pool3D(Layer):
     @property
     @abstractmethod
     def _stages(self) -> tuple[Layer, Layer]:
-        """What pools the slices (H, W, C), and then the columns (D, OH OW, C)."""
+        """The two 2D pooling layers: one over slices (H, W, C), and one along the depth (D, OH * OW, C)."""
 
     def out_shape(self, in_shape: Shape) -> Shape:
         _check_volume(type(self).__name__, in_shape)
-        (d, *image), (within, along) = in_shape, self._stages
-        oh, ow, c = within.out_shape(tuple(image))
-        return along.out_shape((d, oh * ow, c))[0], oh, ow, c
+        (d, *image), (over_plane, over_depth) = in_shape, self._stages
+        oh, ow, c = over_plane.out_shape(tuple(image))
+        return over_depth.out_shape((d, oh * ow, c))[0], oh, ow, c
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Shape, Any, Any]]:
-        shape, (within, along) = self.out_shape(x.shape[1:]), self._stages
+        shape, (over_plane, over_depth) = self.out_shape(x.shape[1:]), self._stages
         n, d, *image = x.shape
-        slices, first = within.forward({}, x.reshape(n * d, *image), ctx)
-        y, second = along.forward({}, slices.reshape(n, d, shape[1] * shape[2], shape[3]), ctx)
+        slices, first = over_plane.forward({}, x.reshape(n * d, *image), ctx)
+        y, second = over_depth.forward({}, slices.reshape(n, d, shape[1] * shape[2], shape[3]), ctx)
         return y.reshape(n, *shape), (x.shape, first, second)
 
     def backward(self, p: Params, cache: tuple[Shape, Any, Any], dy: Array, g: Grads, ctx: Ctx) -> Array:
         shape, first, second = cache
-        (n, od, oh, ow, c), (within, along) = dy.shape, self._stages
-        slices = along.backward({}, second, dy.reshape(n, od, oh * ow, c), g, ctx)
-        return within.backward({}, first, slices.reshape(n * shape[1], oh, ow, c), g, ctx).reshape(shape)
+        (n, od, oh, ow, c), (over_plane, over_depth) = dy.shape, self._stages
+        slices = over_depth.backward({}, second, dy.reshape(n, od, oh * ow, c), g, ctx)
+        return over_plane.backward({}, first, slices.reshape(n * shape[1], oh, ow, c), g, ctx).reshape(shape)
 
     def cost(self, in_shape: Shape) -> Cost:
-        (within, along), (_, oh, ow, c) = self._stages, self.out_shape(in_shape)
-        both = within.cost(in_shape[1:]).times(in_shape[0]).then(along.cost((in_shape[0], oh * ow, c)))
-        return priced(self, in_shape, replace(both, moved=0))
+        (over_plane, over_depth), (_, oh, ow, c) = self._stages, self.out_shape(in_shape)
+        both = over_plane.cost(in_shape[1:]).times(in_shape[0]).then(over_depth.cost((in_shape[0], oh * ow, c)))
+        return add_memory_cost(self, in_shape, replace(both, moved=0))
 
     def _options(self) -> tuple[_Options, _Options]:
-        """Those of each stage."""
+        """Return the size, stride, padding and ceil_mode of each of the two 2D pooling stages."""
         name = type(self).__name__
-        k = _triple(name, "size", self.size)
-        s = _triple(name, "stride", self.size if self.stride is None else self.stride)
-        along, within = _paddings(name, self.padding)
-        return (k[1:], s[1:], within, self.ceil_mode), ((k[0], 1), (s[0], 1), along, self.ceil_mode)
+        k = _to_triple(name, "size", self.size)
+        s = _to_triple(name, "stride", self.size if self.stride is None else self.stride)
+        over_depth, over_plane = _split_padding(name, self.padding)
+        return (k[1:], s[1:], over_plane, self.ceil_mode), ((k[0], 1), (s[0], 1), over_depth, self.ceil_mode)
 
 
 @dataclass(frozen=True)
 class MaxPool3D(_Pool3D):
-    """x (N, D, H, W, C) -> y (N, OD, OH, OW, C): the largest value of each window; options as for `MaxPool2D`."""
+    """3D max pooling.
+
+    Shapes: input (N, D, H, W, C); output (N, OD, OH, OW, C).
+
+    Args:
+        size: Window size, as an integer or one per spatial axis.
+        stride: Step between windows. Defaults to `size`.
+        padding: "valid" (none), "same", an integer, three integers or three (before, after) pairs.
+        ceil_mode: Whether to round the output size up, keeping a partial last window if it starts inside the input.
+        dilation: Spacing between kernel elements, as an integer or one per spatial axis.
+    """
 
     dilation: TripleLike = 1
 
     @property
     def _stages(self) -> tuple[Layer, Layer]:
-        d, (within, along) = _triple("MaxPool3D", "dilation", self.dilation), self._options()
-        return MaxPool2D(*within, d[1:]), MaxPool2D(*along, (d[0], 1))
+        d, (over_plane, over_depth) = _to_triple("MaxPool3D", "dilation", self.dilation), self._options()
+        return MaxPool2D(*over_plane, d[1:]), MaxPool2D(*over_depth, (d[0], 1))
 
 
 @dataclass(frozen=True)
 class AvgPool3D(_Pool3D):
-    """x (N, D, H, W, C) -> y (N, OD, OH, OW, C): the mean of each window; options as for `AvgPool2D`."""
+    """3D average pooling.
+
+    Shapes: input (N, D, H, W, C); output (N, OD, OH, OW, C).
+
+    Args:
+        size: Window size, as an integer or one per spatial axis.
+        stride: Step between windows. Defaults to `size`.
+        padding: "valid" (none), "same", an integer, three integers or three (before, after) pairs.
+        ceil_mode: Whether to round the output size up, keeping a partial last window if it starts inside the input.
+        count_include_pad: Whether padding zeros count toward the mean. The overhang from `ceil_mode` never does.
+    """
 
     count_include_pad: bool = False
 
     @property
     def _stages(self) -> tuple[Layer, Layer]:
-        within, along = self._options()
-        return AvgPool2D(*within, self.count_include_pad), AvgPool2D(*along, self.count_include_pad)
+        over_plane, over_depth = self._options()
+        return AvgPool2D(*over_plane, self.count_include_pad), AvgPool2D(*over_depth, self.count_include_pad)
 
 
 def _check_volume(layer: str, in_shape: Shape) -> None:
@@ -202,16 +235,16 @@ def _check_volume(layer: str, in_shape: Shape) -> None:
         raise InvalidValueError(f"{layer} expects samples of shape (D, H, W, C); got {tuple(in_shape)}. Reshape first?")
 
 
-def _triple(layer: str, name: str, value: Any) -> Triple:
-    """An integer or three of them as (depth, height, width)."""
+def _to_triple(layer: str, name: str, value: Any) -> Triple:
+    """Expand one or three positive integers to (depth, height, width)."""
     values = tuple(value) if isinstance(value, tuple | list) else (value,) * 3
     if len(values) != 3 or not all(isinstance(n, int | np.integer) and n > 0 for n in values):
         raise InvalidValueError(f"{layer}: {name} must be an integer >= 1 or three of them; got {value!r}.")
     return values
 
 
-def _paddings(layer: str, padding: Any) -> tuple[Padding, Padding]:
-    """Padding of volumes as that of the images (D, 1) and (H, W)."""
+def _split_padding(layer: str, padding: Any) -> tuple[Padding, Padding]:
+    """Split 3D padding into the 2D paddings of the depth axis (D, 1) and the slices (H, W)."""
     if isinstance(padding, str):
         return padding, padding
     sides = tuple(padding) if isinstance(padding, tuple | list) else (padding,) * 3

@@ -1,4 +1,4 @@
-"""Attention of one sequence to another."""
+"""Cross-attention between two sequences."""
 
 from __future__ import annotations
 
@@ -9,12 +9,13 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.cost import Cost, sums_of_products
-from sparkdl.nn.gradients import add_product, place
-from sparkdl.nn.initializers import GlorotUniform, SideBySide, Zeros
-from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, priced
-from sparkdl.nn.layers._window import check_sequence, counted, marked, positive
-from sparkdl.nn.layers.attention import attending_cost, by_head
+from sparkdl.fields import check_positive
+from sparkdl.nn.cost import Cost, dot_product_cost
+from sparkdl.nn.gradients import add_product, get_accumulator
+from sparkdl.nn.initializers import GlorotUniform, PerBlock, Zeros
+from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
+from sparkdl.nn.layers._window import check_sequence, counted, marked
+from sparkdl.nn.layers.attention import attention_cost, split_heads
 from sparkdl.ops.attention import attention, attention_grad
 from sparkdl.ops.int8 import product
 from sparkdl.ops.matmul import matmul
@@ -23,8 +24,8 @@ __all__ = ["CrossAttention"]
 
 
 class _Cache(NamedTuple):
-    asking: Array  # (N, Tq, D)
-    told: Array  # (N, Tk, D)
+    query_input: Array  # (N, Tq, D)
+    context: Array  # (N, Tk, D)
     q: Array  # (N Tq, D)
     kv: Array  # (N Tk, 2 D)
     P: Array  # (N, h, Tq, Tk)
@@ -34,13 +35,21 @@ class _Cache(NamedTuple):
 
 @dataclass(frozen=True)
 class CrossAttention(Layer):
-    """The first `queries` steps of x attend to all others (Vaswani et al. 2017): x (N, Tq + Tk, D) -> y (N, Tq, D).
+    """Multi-head attention from a query sequence to a context sequence (Vaswani et al. 2017).
 
-        q = x_q Wq + bq,   k, v = the halves of x_k W + b,   P = softmax(q k^T / sqrt(D / heads)),   y = (P v) Wo + bo
+    The input holds the Tq query steps followed by the Tk context steps; join them in a `Graph` with `merge="append"`.
+    With `q = x_q Wq + bq` and `k, v = split(x_k W + b)`, each head computes `softmax(q k^T / sqrt(D / heads)) v`. The
+    concatenated heads are projected by Wo and bo.
 
-    In a `Graph` two sequences of one width come together by merge = "append", the asking one first. Wq, Wo (D, D),
-    W (D, 2 D), bq, bo (D,), b (2 D,); biases are absent unless `bias`. Steps that equal `mask_value` do not count:
-    nothing attends to them, and as queries they stay what they are.
+    Shapes: input (N, Tq + Tk, D); output (N, Tq, D); parameters Wq and Wo (D, D), W (D, 2 D), and their biases.
+
+    Args:
+        heads: Number of attention heads. It must divide D.
+        queries: Length Tq of the query sequence.
+        mask_value: Steps whose features all equal this value are padding. They are ignored and stay padding in the
+            output. None disables masking.
+        bias: Whether to add a learned bias.
+        init: Initializer for the weights.
     """
 
     heads: int
@@ -50,8 +59,8 @@ class CrossAttention(Layer):
     init: Initializer = GlorotUniform()
 
     def __post_init__(self) -> None:
-        positive("CrossAttention", "heads", self.heads)
-        positive("CrossAttention", "queries", self.queries)
+        check_positive("CrossAttention", "heads", self.heads)
+        check_positive("CrossAttention", "queries", self.queries)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         check_sequence("CrossAttention", in_shape)
@@ -65,52 +74,59 @@ class CrossAttention(Layer):
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
         d = self.out_shape(in_shape)[1]
         square, biases = ParamSpec((d, d), self.init), {"bq": d, "b": 2 * d, "bo": d}
-        specs = {"Wq": square, "W": ParamSpec((d, 2 * d), SideBySide(self.init, 2)), "Wo": square}
+        specs = {"Wq": square, "W": ParamSpec((d, 2 * d), PerBlock(self.init, 2)), "Wo": square}
         return specs | ({name: ParamSpec((n,), Zeros()) for name, n in biases.items()} if self.bias else {})
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Projections, attention, the last projection; no step is left out."""
+        """Count the projections and the attention, including masked steps."""
         (t, d), keys = self.out_shape(in_shape), in_shape[0] - self.queries
-        projections = sums_of_products(t * d, d, self.bias).beside(sums_of_products(2 * keys * d, d, self.bias))
-        inner = attending_cost(self.heads, t, keys, d).then(sums_of_products(t * d, d, self.bias))
+        projections = dot_product_cost(t * d, d, self.bias).beside(dot_product_cost(2 * keys * d, d, self.bias))
+        inner = attention_cost(self.heads, t, keys, d).then(dot_product_cost(t * d, d, self.bias))
         between = 2 * (2 * t + 2 * keys) * d + 4 * self.heads * t * keys
-        return priced(self, in_shape, projections.then(inner).then(Cost(moved=between)))
+        return add_memory_cost(self, in_shape, projections.then(inner).then(Cost(moved=between)))
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _Cache]:
         if x.ndim != 3 or x.shape[2] != len(p["Wo"]):
             raise InvalidValueError(f"CrossAttention expects x of shape (N, T, {len(p['Wo'])}); got {x.shape}.")
         t, _ = self.out_shape(x.shape[1:])
-        counts = counted(x, self.mask_value)
-        asked, heard = (None, None) if counts is None else (counts[:, :t], counts[:, t:])
-        asking, told = (np.ascontiguousarray(part, p["W"].dtype) for part in (x[:, :t], x[:, t:]))
-        q, kv = product(_flat(asking), p["Wq"], p.get("bq")), product(_flat(told), p["W"], p.get("b"))
+        mask = counted(x, self.mask_value)
+        query_mask, key_mask = (None, None) if mask is None else (mask[:, :t], mask[:, t:])
+        query_input, context = (np.ascontiguousarray(part, p["W"].dtype) for part in (x[:, :t], x[:, t:]))
+        q, kv = (
+            product(_flatten_steps(query_input), p["Wq"], p.get("bq")),
+            product(_flatten_steps(context), p["W"], p.get("b")),
+        )
         joined = np.empty_like(q)
-        (by_query, out), (k, v) = self._heads(asking, q, joined), self._heads(told, kv)
-        P = attention(by_query, k, v, heard, False, out)
-        y = product(joined, p["Wo"], p.get("bo")).reshape(asking.shape)
-        return marked(y, asked, self.mask_value), _Cache(asking, told, q, kv, P, joined, asked)
+        (query_heads, out), (k, v) = self._heads(query_input, q, joined), self._heads(context, kv)
+        P = attention(query_heads, k, v, key_mask, False, out)
+        y = product(joined, p["Wo"], p.get("bo")).reshape(query_input.shape)
+        return marked(y, query_mask, self.mask_value), _Cache(query_input, context, q, kv, P, joined, query_mask)
 
     def backward(self, p: Params, cache: _Cache, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        asking, told, q, kv, P, joined, asked = cache
-        drows = _flat(marked(dy, asked, 0))
+        query_input, context, q, kv, P, joined, query_mask = cache
+        drows = _flatten_steps(marked(dy, query_mask, 0))
         dq, dkv = np.empty_like(q), np.empty_like(kv)
-        by_query, dout, d_query = self._heads(asking, q, matmul(drows, p["Wo"].T), dq)
-        k, v, dk, dv = self._heads(told, kv, dkv)
-        attention_grad(by_query, k, v, P, dout, d_query, dk, dv)
-        for name, rows, d in (("q", _flat(asking), dq), ("", _flat(told), dkv), ("o", joined, drows)):
-            add_product(place(g, f"W{name}"), rows.T, d)
+        query_heads, dout, d_query = self._heads(query_input, q, matmul(drows, p["Wo"].T), dq)
+        k, v, dk, dv = self._heads(context, kv, dkv)
+        attention_grad(query_heads, k, v, P, dout, d_query, dk, dv)
+        for name, rows, d in (
+            ("q", _flatten_steps(query_input), dq),
+            ("", _flatten_steps(context), dkv),
+            ("o", joined, drows),
+        ):
+            add_product(get_accumulator(g, f"W{name}"), rows.T, d)
             if self.bias:
                 g[f"b{name}"] += d.sum(axis=0)
         if not ctx.dx:
             return dy
-        parts = matmul(dq, p["Wq"].T).reshape(asking.shape), matmul(dkv, p["W"].T).reshape(told.shape)
+        parts = matmul(dq, p["Wq"].T).reshape(query_input.shape), matmul(dkv, p["W"].T).reshape(context.shape)
         return np.concatenate(parts, axis=1)
 
     def _heads(self, like: Array, *arrays: Array) -> list[Array]:
-        """Arrays (N T, K D) as K by head each, (N, heads, T, D / heads), where like is (N, T, D)."""
-        return [part for rows in arrays for part in by_head(rows, like.shape, self.heads)]
+        """Split each array (N * T, K * D) into K views (N, heads, T, D / heads). `like` is (N, T, D)."""
+        return [part for rows in arrays for part in split_heads(rows, like.shape, self.heads)]
 
 
-def _flat(x: Array) -> Array:
-    """(N, T, D) -> (N T, D)."""
+def _flatten_steps(x: Array) -> Array:
+    """Merge the batch and time axes: (N, T, D) -> (N * T, D)."""
     return x.reshape(x.shape[0] * x.shape[1], x.shape[2])

@@ -9,10 +9,11 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.cost import Cost, sums_of_products
-from sparkdl.nn.gradients import add, add_product, place, wanted
+from sparkdl.fields import check_positive
+from sparkdl.nn.cost import Cost, dot_product_cost
+from sparkdl.nn.gradients import add, add_product, get_accumulator, wanted
 from sparkdl.nn.initializers import GlorotUniform, Zeros
-from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, priced
+from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.ops.int8 import product
 from sparkdl.ops.matmul import matmul
 
@@ -21,9 +22,18 @@ __all__ = ["Dense"]
 
 @dataclass(frozen=True)
 class Dense(Layer):
-    """y = x W + b. x (N, D) -> y (N, units); W (D, units), b (units,), absent when `bias` is False.
+    """Fully connected layer: `y = x W + b`. The number of inputs is inferred.
 
-    Each step of sequences x (N, T, D) is a row of its own: y (N, T, units).
+    Shapes: input (N, D) or (N, T, D); output (N, units) or (N, T, units); parameters W (D, units), b (units,).
+
+    Args:
+        units: Number of output features.
+        bias: Whether to add a learned bias.
+        init: Initializer for the weights.
+
+    Example:
+        >>> Dense(10).specs((784,))["W"].shape
+        (784, 10)
     """
 
     units: int
@@ -31,12 +41,11 @@ class Dense(Layer):
     init: Initializer = GlorotUniform()
 
     def __post_init__(self) -> None:
-        if not isinstance(self.units, int | np.integer) or self.units < 1:
-            raise InvalidValueError(f"Dense(units={self.units!r}): units must be an integer of at least 1.")
+        check_positive("Dense", "units", self.units)
         if not isinstance(self.bias, bool | np.bool_):
             raise InvalidValueError(
-                f"Dense({self.units}, bias={self.bias!r}): bias is True or False. A layer finds its number of inputs "
-                "itself: give the outputs alone, as in Dense(10)."
+                f"Dense({self.units}, bias={self.bias!r}): bias must be True or False. The number of inputs is "
+                "inferred, so pass only the number of outputs, as in Dense(10)."
             )
 
     def out_shape(self, in_shape: Shape) -> Shape:
@@ -65,19 +74,19 @@ class Dense(Layer):
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
         x, dy = cache, _rows(dy)
-        if wanted(g, "W") and not ((outer := ctx.exchange.outer) and outer(place(g, "W"), _rows(x), dy)):
-            add_product(place(g, "W"), _rows(x).T, dy)
+        if wanted(g, "W") and not ((outer := ctx.exchange.outer) and outer(get_accumulator(g, "W"), _rows(x), dy)):
+            add_product(get_accumulator(g, "W"), _rows(x).T, dy)
         if self.bias:
-            add(place(g, "b"), dy.sum(axis=0))
+            add(get_accumulator(g, "b"), dy.sum(axis=0))
         if not ctx.dx:
             return dy
         return matmul(dy, p["W"].T).reshape(x.shape)
 
     def cost(self, in_shape: Shape) -> Cost:
         outputs = math.prod(self.out_shape(in_shape))
-        return priced(self, in_shape, sums_of_products(outputs, in_shape[-1], self.bias))
+        return add_memory_cost(self, in_shape, dot_product_cost(outputs, in_shape[-1], self.bias))
 
 
 def _rows(x: Array) -> Array:
-    """(N, ..., D) -> (R, D)."""
+    """Merge all leading axes: (N, ..., D) -> (R, D)."""
     return x.reshape(math.prod(x.shape[:-1]), x.shape[-1])

@@ -13,30 +13,32 @@ from sparkdl.nn.cost import Cost
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params
 from sparkdl.ops.dropout import drop
 
-__all__ = ["Dropout", "draw_kept"]
+__all__ = ["Dropout", "draw_dropout_mask"]
 
 BITS = 16
 
 
 @dataclass(frozen=True)
 class Dropout(Layer):
-    """In training, y = x m / (1 - rate) with m = 0 with probability `rate`, else 1, drawn for each entry; x otherwise.
+    """Randomly zeroes elements during training (Srivastava et al. 2014).
 
-    x, y (N, ...). The scale keeps E[y] = x, so that evaluation is the identity (inverted dropout; Srivastava et al.
-    2014). Rate 0 is the identity; rate 1 gives zeros.
+    The remaining elements are scaled by `1 / (1 - rate)`, so the layer is the identity at evaluation.
+
+    Args:
+        rate: Probability of zeroing each element, in [0, 1].
     """
 
     rate: float = 0.5
 
     def __post_init__(self) -> None:
         if not 0 <= self.rate <= 1:
-            raise InvalidValueError(f"Dropout(rate={self.rate}): the rate is a probability, in [0, 1].")
+            raise InvalidValueError(f"Dropout(rate={self.rate}): the rate must be a probability, in [0, 1].")
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return in_shape
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array | None]:
-        kept = draw_kept(self.rate, x.shape, ctx)
+        kept = draw_dropout_mask(self.rate, x.shape, ctx)
         return (x if kept is None else drop(x, kept, self.rate)), kept
 
     def backward(self, p: Params, cache: Array | None, dy: Array, g: Grads, ctx: Ctx) -> Array:
@@ -46,10 +48,10 @@ class Dropout(Layer):
         return Cost()  # evaluation does nothing
 
 
-def draw_kept(rate: float, shape: Shape, ctx: Ctx) -> Array | None:
-    """Which entries dropout keeps: a mask drawn from ctx.rng in training; None, for all, if nothing is dropped.
+def draw_dropout_mask(rate: float, shape: Shape, ctx: Ctx) -> Array | None:
+    """Draw a dropout mask that is True for kept elements. Return None at evaluation or if `rate` is 0.
 
-    16 random bits decide on an entry, so that its chance is `rate` to 1 in 131,000.
+    Each element uses 16 random bits, so the effective rate is within 1 / 131,000 of `rate`.
     """
     if not ctx.train or rate == 0:
         return None
@@ -59,7 +61,7 @@ def draw_kept(rate: float, shape: Shape, ctx: Ctx) -> Array | None:
         )
     if rate == 1:
         return np.zeros(shape, bool)
-    size, least = math.prod(shape), min(round(rate * 2**BITS), 2**BITS - 1)
+    size, threshold = math.prod(shape), min(round(rate * 2**BITS), 2**BITS - 1)
     words = ctx.rng.integers(0, 2**64 - 1, -(-size * BITS // 64), np.uint64, endpoint=True)
-    kept: Array = np.greater_equal(words.view(np.uint16)[:size], np.uint16(least))
+    kept: Array = np.greater_equal(words.view(np.uint16)[:size], np.uint16(threshold))
     return kept.reshape(shape)

@@ -1,4 +1,4 @@
-"""Formulas over single entries: activations for small devices, and what imported networks compute between layers."""
+"""Further element-wise layers, used by mobile architectures and imported ONNX graphs."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
+from sparkdl.fields import check_choice
 from sparkdl.nn.initializers import Constant
 from sparkdl.nn.layer import Ctx, Initializer, Layer, Params, ParamSpec
-from sparkdl.nn.layers._window import check_choice
 from sparkdl.ops.elementwise import UNARY_FUNCTIONS, hard_swish, hard_swish_grad
 
 __all__ = ["Affine", "Clip", "Elementwise", "HardSwish", "PReLU", "Power"]
@@ -19,10 +19,13 @@ __all__ = ["Affine", "Clip", "Elementwise", "HardSwish", "PReLU", "Power"]
 
 @dataclass(frozen=True)
 class Elementwise(Layer):
-    """y = f(x) for each entry, f by its name in NumPy, as "exp", "sqrt" or "sin", or "erf". x, y (N, ...).
+    """Applies a named mathematical function to each element.
 
-    "round", "floor", "ceil", "trunc" and "sign" have no gradient: dx = 0. "float16" and "bfloat16" round to the nearest
-    number of that type, and hand the gradient on as if they did not (Bengio et al. 2013).
+    "round", "floor", "ceil", "trunc" and "sign" have zero gradient. "float16" and "bfloat16" round to that precision
+    and use the straight-through gradient estimator (Bengio et al. 2013).
+
+    Args:
+        function: The function's NumPy name, such as "exp", "sqrt" or "sin", or "erf".
     """
 
     function: str
@@ -34,7 +37,7 @@ class Elementwise(Layer):
         return in_shape
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Array]]:
-        with np.errstate(all="ignore"):  # where a function has no value, or one beyond the range, IEEE 754 has a word
+        with np.errstate(all="ignore"):  # NaN and infinity are the intended results outside the domain
             y = UNARY_FUNCTIONS[self.function].value(x)
         return y, (x, y)
 
@@ -47,7 +50,12 @@ class Elementwise(Layer):
 
 @dataclass(frozen=True)
 class Affine(Layer):
-    """y = scale x + shift, with two fixed numbers. x, y (N, ...)."""
+    """Element-wise affine map with fixed coefficients: `y = scale * x + shift`.
+
+    Args:
+        scale: Constant factor.
+        shift: Constant offset.
+    """
 
     scale: float = 1.0
     shift: float = 0.0
@@ -65,7 +73,11 @@ class Affine(Layer):
 
 @dataclass(frozen=True)
 class Power(Layer):
-    """y = x^exponent, with a fixed number. x, y (N, ...). Below 0 only whole exponents have a value."""
+    """Raises each element to a fixed power: `y = x ** exponent`.
+
+    Args:
+        exponent: The power. A fractional exponent gives NaN for negative inputs.
+    """
 
     exponent: float
 
@@ -84,9 +96,11 @@ class Power(Layer):
 
 @dataclass(frozen=True)
 class Clip(Layer):
-    """y = min(max(x, low), high), where None is no limit. x, y (N, ...). Clip(0, 6) is ReLU6.
+    """Clamps each element to [low, high]. `Clip(0, 6)` is ReLU6. The gradient is 0 at and beyond the bounds.
 
-    The derivative at the limits and beyond is 0.
+    Args:
+        low: Lower bound, or None for no bound.
+        high: Upper bound, or None for no bound.
     """
 
     low: float | None = None
@@ -98,7 +112,7 @@ class Clip(Layer):
 
     @property
     def limits(self) -> tuple[float, float]:
-        """Both limits, infinite where there is none."""
+        """The bounds (low, high), with infinities in place of None."""
         return -math.inf if self.low is None else self.low, math.inf if self.high is None else self.high
 
     def out_shape(self, in_shape: Shape) -> Shape:
@@ -116,7 +130,7 @@ class Clip(Layer):
 
 @dataclass(frozen=True)
 class HardSwish(Layer):
-    """y = x min(max(x + 3, 0), 6) / 6, close to SiLU and cheaper (Howard et al. 2019). x, y (N, ...)."""
+    """Cheap approximation of SiLU, applied element-wise: `y = x * clip(x + 3, 0, 6) / 6` (Howard et al. 2019)."""
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return in_shape
@@ -130,9 +144,13 @@ class HardSwish(Layer):
 
 @dataclass(frozen=True)
 class PReLU(Layer):
-    """y = x where x > 0, else slope x, with a learned slope for each channel (He et al. 2015). x, y (N, ..., C).
+    """Leaky ReLU with a learned slope: `y = x if x > 0 else slope * x` (He et al. 2015).
 
-    slope (C,), or (1,) if it is `shared` by all channels, drawn by `init`.
+    Shapes: input and output (N, ..., C); parameter slope (C,), or (1,) if shared.
+
+    Args:
+        shared: Whether all channels use one slope.
+        init: Initializer for the slope.
     """
 
     shared: bool = False

@@ -1,4 +1,4 @@
-"""Normalisation of each sample by itself: the same in training and evaluation, without statistics to keep."""
+"""Per-sample normalization layers, which keep no running statistics."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.cost import Cost, tree
+from sparkdl.fields import check_positive
+from sparkdl.nn.cost import Cost, reduction_depth
 from sparkdl.nn.initializers import Ones, Zeros
-from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec, priced
-from sparkdl.nn.layers._window import positive
+from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.ops.layer_norm import group_norm, group_norm_grad, layer_norm, layer_norm_grad, rms_norm, rms_norm_grad
 
 __all__ = ["GroupNorm", "LayerNorm", "RMSNorm"]
@@ -27,10 +27,16 @@ class _Cache(NamedTuple):
 
 @dataclass(frozen=True)
 class LayerNorm(Layer):
-    """y = gamma (x - mean) / sqrt(var + eps) + beta over the last axis; x, y (N, ..., D) (Ba et al. 2016).
+    """Layer normalization over the last axis (Ba et al. 2016).
 
-    mean and (biased) variance are those of each row (D,) by itself. gamma, beta (D,), absent unless `affine`. To
-    normalise an image or sequence as a whole, take GroupNorm(1).
+    `y = gamma * (x - mean) / sqrt(var + eps) + beta`, with the biased variance. To normalize a whole image or sequence,
+    use `GroupNorm(1)`.
+
+    Shapes: input and output (N, ..., D); parameters gamma and beta (D,).
+
+    Args:
+        eps: Added to the variance for numerical stability.
+        affine: Whether to learn the scale gamma and the shift beta.
     """
 
     eps: float = 1e-5
@@ -40,21 +46,21 @@ class LayerNorm(Layer):
         _check_eps(self)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return _with_channels(self, in_shape)
+        return _require_channels(self, in_shape)
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        return _affine(self, in_shape)
+        return _affine_specs(self, in_shape)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _Cache]:
-        gamma, beta = _scale(self, p, x)
+        gamma, beta = _get_affine(self, p, x)
         rows = np.ascontiguousarray(x, gamma.dtype).reshape(math.prod(x.shape[:-1]), x.shape[-1])
         y, mean, inv = layer_norm(rows, gamma, beta, self.eps)
         return y.reshape(x.shape), _Cache(rows, mean, inv)
 
     def backward(self, p: Params, cache: _Cache, dy: Array, g: Grads, ctx: Ctx) -> Array:
         x, mean, inv = cache
-        dx, dgamma, dbeta = layer_norm_grad(x, dy.reshape(x.shape), _scale(self, p, x)[0], mean, inv)
-        _add(self, g, dgamma, dbeta)
+        dx, dgamma, dbeta = layer_norm_grad(x, dy.reshape(x.shape), _get_affine(self, p, x)[0], mean, inv)
+        _add_affine_grads(self, g, dgamma, dbeta)
         return dx.reshape(dy.shape)
 
     def cost(self, in_shape: Shape) -> Cost:
@@ -64,11 +70,17 @@ class LayerNorm(Layer):
 
 @dataclass(frozen=True)
 class GroupNorm(Layer):
-    """y = gamma (x - mean) / sqrt(var + eps) + beta; x, y (N, ..., C), C a multiple of `groups` (Wu & He 2018).
+    """Group normalization (Wu and He 2018).
 
-    mean and (biased) variance are taken, for each sample, over all positions and the channels of one of `groups` equal
-    slices: GroupNorm(1) normalises the sample as a whole, groups = C each channel by itself (instance normalisation).
-    gamma, beta (C,), absent unless `affine`.
+    `y = gamma * (x - mean) / sqrt(var + eps) + beta`. The mean and biased variance are computed per sample and channel
+    group, over all positions.
+
+    Shapes: input and output (N, ..., C); parameters gamma and beta (C,).
+
+    Args:
+        groups: Number of channel groups. It must divide C; `groups=C` is instance normalization.
+        eps: Added to the variance for numerical stability.
+        affine: Whether to learn the scale gamma and the shift beta.
     """
 
     groups: int = 32
@@ -76,11 +88,11 @@ class GroupNorm(Layer):
     affine: bool = True
 
     def __post_init__(self) -> None:
-        positive("GroupNorm", "groups", self.groups)
+        check_positive("GroupNorm", "groups", self.groups)
         _check_eps(self)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        if _with_channels(self, in_shape)[-1] % self.groups:
+        if _require_channels(self, in_shape)[-1] % self.groups:
             raise InvalidValueError(
                 f"GroupNorm(groups={self.groups}): the channels must be a multiple of groups; samples are "
                 f"{tuple(in_shape)}."
@@ -88,20 +100,20 @@ class GroupNorm(Layer):
         return in_shape
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        return _affine(self, self.out_shape(in_shape))
+        return _affine_specs(self, self.out_shape(in_shape))
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _Cache]:
         self.out_shape(x.shape[1:])
-        gamma, beta = _scale(self, p, x)
+        gamma, beta = _get_affine(self, p, x)
         pixels = np.ascontiguousarray(x, gamma.dtype).reshape(len(x), math.prod(x.shape[1:-1]), x.shape[-1])
         y, mean, inv = group_norm(pixels, self.groups, gamma, beta, self.eps)
         return y.reshape(x.shape), _Cache(pixels, mean, inv)
 
     def backward(self, p: Params, cache: _Cache, dy: Array, g: Grads, ctx: Ctx) -> Array:
         x, mean, inv = cache
-        gamma, _ = _scale(self, p, x)
+        gamma, _ = _get_affine(self, p, x)
         dx, dgamma, dbeta = group_norm_grad(x, dy.reshape(x.shape), self.groups, gamma, mean, inv)
-        _add(self, g, dgamma, dbeta)
+        _add_affine_grads(self, g, dgamma, dbeta)
         return dx.reshape(dy.shape)
 
     def cost(self, in_shape: Shape) -> Cost:
@@ -110,9 +122,15 @@ class GroupNorm(Layer):
 
 @dataclass(frozen=True)
 class RMSNorm(Layer):
-    """y = gamma x / sqrt(mean(x^2) + eps) over the last axis; x, y (N, ..., D) (Zhang & Sennrich 2019).
+    """Root mean square normalization over the last axis (Zhang and Sennrich 2019).
 
-    LayerNorm without a mean to subtract and a beta to add. gamma (D,), absent unless `affine`.
+    `y = gamma * x / sqrt(mean(x^2) + eps)`
+
+    Shapes: input and output (N, ..., D); parameter gamma (D,).
+
+    Args:
+        eps: Added to the mean square for numerical stability.
+        affine: Whether to learn the scale gamma.
     """
 
     eps: float = 1e-5
@@ -122,36 +140,38 @@ class RMSNorm(Layer):
         _check_eps(self)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return _with_channels(self, in_shape)
+        return _require_channels(self, in_shape)
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
         width = self.out_shape(in_shape)[-1:]
         return {"gamma": ParamSpec(width, Ones())} if self.affine else {}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Array]]:
-        gamma = _gamma(self, p, x)
+        gamma = _get_gamma(self, p, x)
         rows = np.ascontiguousarray(x, gamma.dtype).reshape(math.prod(x.shape[:-1]), x.shape[-1])
         y, inv = rms_norm(rows, gamma, self.eps)
         return y.reshape(x.shape), (rows, inv)
 
     def backward(self, p: Params, cache: tuple[Array, Array], dy: Array, g: Grads, ctx: Ctx) -> Array:
         x, inv = cache
-        dx, dgamma = rms_norm_grad(x, dy.reshape(x.shape), _gamma(self, p, x), inv)
+        dx, dgamma = rms_norm_grad(x, dy.reshape(x.shape), _get_gamma(self, p, x), inv)
         if self.affine:
             g["gamma"] += dgamma
         return dx.reshape(dy.shape)
 
     def cost(self, in_shape: Shape) -> Cost:
-        """The mean square, sqrt(. + eps), the quotient; gamma."""
+        """Count the mean square, the square root, the division and the scaling."""
         rows, n = math.prod(in_shape[:-1]), self.out_shape(in_shape)[-1]
-        work, depth = rows * (3 * n + 2), tree(n) + 5
-        return priced(self, in_shape, Cost(work=work + rows * n * self.affine, depth=depth + self.affine))
+        work, depth = rows * (3 * n + 2), reduction_depth(n) + 5
+        return add_memory_cost(self, in_shape, Cost(work=work + rows * n * self.affine, depth=depth + self.affine))
 
 
 def _cost(layer: LayerNorm | GroupNorm, in_shape: Shape, rows: int, n: int) -> Cost:
-    """`rows` times n numbers: mean, x - mean, mean of its squares, sqrt(var + eps), the quotient; gamma and beta."""
-    work, depth = rows * (5 * n + 2), 2 * tree(n) + 7
-    return priced(layer, in_shape, Cost(work=work + 2 * rows * n * layer.affine, depth=depth + 2 * layer.affine))
+    """Return the cost of normalizing `rows` groups of `n` values each."""
+    work, depth = rows * (5 * n + 2), 2 * reduction_depth(n) + 7
+    return add_memory_cost(
+        layer, in_shape, Cost(work=work + 2 * rows * n * layer.affine, depth=depth + 2 * layer.affine)
+    )
 
 
 def _check_eps(layer: LayerNorm | GroupNorm | RMSNorm) -> None:
@@ -159,7 +179,7 @@ def _check_eps(layer: LayerNorm | GroupNorm | RMSNorm) -> None:
         raise InvalidValueError(f"{type(layer).__name__}(eps={layer.eps}): eps must be finite and above 0.")
 
 
-def _with_channels(layer: Layer, in_shape: Shape) -> Shape:
+def _require_channels(layer: Layer, in_shape: Shape) -> Shape:
     if not in_shape:
         raise InvalidValueError(
             f"{type(layer).__name__} expects samples of shape (..., C); got (). Add a channel axis?"
@@ -167,28 +187,28 @@ def _with_channels(layer: Layer, in_shape: Shape) -> Shape:
     return in_shape
 
 
-def _affine(layer: LayerNorm | GroupNorm, in_shape: Shape) -> dict[str, ParamSpec]:
-    c = _with_channels(layer, in_shape)[-1:]
+def _affine_specs(layer: LayerNorm | GroupNorm, in_shape: Shape) -> dict[str, ParamSpec]:
+    c = _require_channels(layer, in_shape)[-1:]
     return {"gamma": ParamSpec(c, Ones()), "beta": ParamSpec(c, Zeros())} if layer.affine else {}
 
 
-def _scale(layer: LayerNorm | GroupNorm, p: Params, x: Array) -> tuple[Array, Array]:
-    """gamma, beta for x (N, ..., C); ones and zeros in its dtype where the layer has none."""
-    gamma = _gamma(layer, p, x)
+def _get_affine(layer: LayerNorm | GroupNorm, p: Params, x: Array) -> tuple[Array, Array]:
+    """Return gamma and beta, or ones and zeros if the layer is not affine."""
+    gamma = _get_gamma(layer, p, x)
     return gamma, p["beta"] if layer.affine else np.zeros_like(gamma)
 
 
-def _gamma(layer: LayerNorm | GroupNorm | RMSNorm, p: Params, x: Array) -> Array:
+def _get_gamma(layer: LayerNorm | GroupNorm | RMSNorm, p: Params, x: Array) -> Array:
     if not layer.affine:
-        return np.ones(x.shape[-1], np.result_type(x.dtype, np.float32))  # integers are normalised too
+        return np.ones(x.shape[-1], np.result_type(x.dtype, np.float32))  # integers are normalized too
     gamma: Array = p["gamma"]
     if x.ndim < 2 or gamma.shape != x.shape[-1:]:
         raise InvalidValueError(f"{type(layer).__name__} expects x of shape (N, ..., {len(gamma)}); got {x.shape}.")
     return gamma
 
 
-def _add(layer: LayerNorm | GroupNorm, g: Grads, dgamma: Array, dbeta: Array) -> None:
-    """Add the gradients into g, in place."""
+def _add_affine_grads(layer: LayerNorm | GroupNorm, g: Grads, dgamma: Array, dbeta: Array) -> None:
+    """Add the gradients of gamma and beta to `g` in place, if the layer is affine."""
     if layer.affine:
         g["gamma"] += dgamma
         g["beta"] += dbeta

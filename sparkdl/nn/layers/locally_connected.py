@@ -9,10 +9,11 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.cost import Cost, sums_of_products
-from sparkdl.nn.initializers import EachPlace, HeNormal, Zeros
-from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, priced
-from sparkdl.nn.layers._window import PairLike, image_window, out_size, positive
+from sparkdl.fields import check_positive
+from sparkdl.nn.cost import Cost, dot_product_cost
+from sparkdl.nn.initializers import HeNormal, PerPosition, Zeros
+from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
+from sparkdl.nn.layers._window import PairLike, image_window, out_size
 from sparkdl.ops.local import local2d, local2d_grad_data, local2d_grad_weights
 from sparkdl.ops.window import Padding, Window
 
@@ -21,11 +22,21 @@ __all__ = ["LocallyConnected2D"]
 
 @dataclass(frozen=True)
 class LocallyConnected2D(Layer):
-    """x (N, H, W, C) -> y (N, OH, OW, filters): a convolution with other filters at every place (LeCun 1989).
+    """Like `Conv2D`, but with separate weights at every output position (LeCun 1989).
 
-        y[n, h, w, f] = b[h, w, f] + sum_ijc x[n, h*sh - top + i*dh, w*sw - left + j*dw, c] W[h, w, i, j, c, f]
+    `y[n, h, w, f] = b[h, w, f] + sum_ijc x[n, h*sh - top + i*dh, w*sw - left + j*dw, c] W[h, w, i, j, c, f]`
 
-    W (OH, OW, kh, kw, C, filters), b (OH, OW, filters), absent unless `bias`. Options are those of `Conv2D`.
+    Shapes: input (N, H, W, C); output (N, OH, OW, filters); parameters W (OH, OW, kh, kw, C, filters), b (OH, OW,
+    filters).
+
+    Args:
+        filters: Number of output channels.
+        kernel: Kernel size, as an integer or (height, width).
+        stride: Step between windows, as an integer or one per spatial axis.
+        padding: "valid" (none), "same", p, (ph, pw) or ((top, bottom), (left, right)).
+        dilation: Spacing between kernel elements, as an integer or one per spatial axis.
+        bias: Whether to add a learned bias.
+        init: Initializer for the weights.
     """
 
     filters: int
@@ -37,7 +48,7 @@ class LocallyConnected2D(Layer):
     init: Initializer = HeNormal()
 
     def __post_init__(self) -> None:
-        positive("LocallyConnected2D", "filters", self.filters)
+        check_positive("LocallyConnected2D", "filters", self.filters)
         self._window((1, 1, 1))
 
     def out_shape(self, in_shape: Shape) -> Shape:
@@ -45,7 +56,7 @@ class LocallyConnected2D(Layer):
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
         y, window = self.out_shape(in_shape), (*self._window(in_shape).kernel, in_shape[2])
-        specs = {"W": ParamSpec((*y[:2], *window, self.filters), EachPlace(self.init))}
+        specs = {"W": ParamSpec((*y[:2], *window, self.filters), PerPosition(self.init))}
         if self.bias:
             specs["b"] = ParamSpec(y, Zeros())
         return specs
@@ -54,8 +65,8 @@ class LocallyConnected2D(Layer):
         W, win = p["W"], self._window(x.shape[1:])
         if (*out_size("LocallyConnected2D", x.shape[1:], win), x.shape[3]) != (*W.shape[:2], W.shape[4]):
             raise InvalidValueError(
-                f"LocallyConnected2D: weights {W.shape} are not those of x {x.shape}; the size of the images is fixed "
-                f"when the parameters are made."
+                f"LocallyConnected2D: weights {W.shape} do not match x {x.shape}; the size of the images is fixed "
+                f"when the parameters are initialized."
             )
         y = local2d(np.asarray(x, W.dtype), W, win)
         if self.bias:
@@ -71,7 +82,7 @@ class LocallyConnected2D(Layer):
 
     def cost(self, in_shape: Shape) -> Cost:
         taps = math.prod(self._window(in_shape).kernel) * in_shape[2]
-        return priced(self, in_shape, sums_of_products(math.prod(self.out_shape(in_shape)), taps, self.bias))
+        return add_memory_cost(self, in_shape, dot_product_cost(math.prod(self.out_shape(in_shape)), taps, self.bias))
 
     def _window(self, in_shape: Shape) -> Window:
         return image_window("LocallyConnected2D", in_shape, self.kernel, self.stride, self.padding, self.dilation)

@@ -1,4 +1,4 @@
-"""Normalisation."""
+"""Batch normalization."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.initializers import Ones, Zeros
-from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, priced
+from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.layout import is_constant
 from sparkdl.ops.activation import relu_grad
 from sparkdl.ops.norm import batch_norm, batch_norm_grad, batch_norm_grad_sums, mean_var, moment_sums
@@ -31,17 +31,21 @@ class _Cache(NamedTuple):
 
 @dataclass(frozen=True)
 class BatchNorm(Layer):
-    """y = gamma (x - mean) / sqrt(var + eps) + beta per channel; x, y (N, ..., C) (Ioffe & Szegedy 2015).
+    """Batch normalization for each channel of the last axis (Ioffe and Szegedy 2015).
 
-    Training takes mean and (biased) variance over the n values that the batch has of a channel, and moves the buffers:
+    `y = gamma * (x - mean) / sqrt(var + eps) + beta`
 
-        running <- momentum running + (1 - momentum) batch
+    Training uses the batch's mean and biased variance, and updates `running = momentum * running + (1 - momentum) *
+    batch` with the unbiased variance. A single value leaves the running variance unchanged. Evaluation, and training
+    with frozen buffers, use the running statistics. With `sync_batch_norm`, the batch statistics cover all workers.
 
-    where `momentum` is the share that is *kept* (PyTorch's momentum is 1 minus ours). The running variance takes the
-    unbiased one, n / (n - 1) times the biased; a single value has none and leaves it as it is. Evaluation takes the
-    running statistics, and so does training where they are frozen. gamma, beta, mean, var (C,); gamma, drawn by
-    `init`, and beta are absent unless `affine`. Where workers communicate within the pass (`Exchange.allreduce`),
-    the batch is that of all workers.
+    Shapes: input and output (N, ..., C); parameters gamma and beta (C,); buffers mean and var (C,).
+
+    Args:
+        momentum: Fraction of the running statistics that is kept, as in Keras. PyTorch's momentum is 1 minus this.
+        eps: Added to the variance for numerical stability.
+        affine: Whether to learn the scale gamma and the shift beta.
+        init: Initializer for gamma.
     """
 
     momentum: float = 0.9
@@ -51,7 +55,7 @@ class BatchNorm(Layer):
 
     def __post_init__(self) -> None:
         if not 0 <= self.momentum <= 1:
-            raise InvalidValueError(f"BatchNorm(momentum={self.momentum}): the share of the old average is in [0, 1].")
+            raise InvalidValueError(f"BatchNorm(momentum={self.momentum}): momentum must be in [0, 1].")
         if not 0 < self.eps < np.inf:
             raise InvalidValueError(f"BatchNorm(eps={self.eps}): eps must be finite and above 0.")
 
@@ -66,31 +70,31 @@ class BatchNorm(Layer):
         return affine | {"mean": ParamSpec(c, Zeros(), trainable=False), "var": ParamSpec(c, Ones(), trainable=False)}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _Cache]:
-        return self.normalise(p, x, ctx)
+        return self.fused_forward(p, x, ctx)
 
-    def normalise(self, p: Params, x: Array, ctx: Ctx, relu: bool = False) -> tuple[Array, _Cache]:
-        """`forward`, followed by a ReLU if so asked."""
+    def fused_forward(self, p: Params, x: Array, ctx: Ctx, relu: bool = False) -> tuple[Array, _Cache]:
+        """Run the forward pass, fused with a following ReLU if `relu` is set."""
         running = p["mean"], p["var"]
         if x.ndim < 2 or x.shape[-1:] != running[0].shape:
             raise InvalidValueError(f"BatchNorm expects x of shape (N, ..., {len(p['mean'])}); got {x.shape}.")
         x = np.ascontiguousarray(x, running[0].dtype)
         mean, var = running
         n = x.size // x.shape[-1]
-        if self._moves(p, ctx):
+        if self._uses_batch_stats(p, ctx):
             sums = moment_sums(x)
             if ctx.exchange.allreduce is not None:
-                sums, n = _over_workers(sums, n, ctx.exchange.allreduce)
+                sums, n = _allreduce_moments(sums, n, ctx.exchange.allreduce)
             mean, var = mean_var(sums, n)
-            running = self._moved(running, mean, var, n)
+            running = self._update_running_stats(running, mean, var, n)
         inv = 1 / np.sqrt(var + self.eps)
         gamma, beta = (p["gamma"], p["beta"]) if self.affine else (1, np.zeros_like(mean))
         return batch_norm(x, mean, gamma * inv, beta, relu), _Cache(x, mean, inv, running, n)
 
     def backward(self, p: Params, cache: _Cache, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return self.denormalise(p, cache, dy, g, ctx)
+        return self.fused_backward(p, cache, dy, g, ctx)
 
-    def denormalise(self, p: Params, cache: _Cache, dy: Array, g: Grads, ctx: Ctx, relu: bool = False) -> Array:
-        """`backward`, of the ReLU that follows too if so asked."""
+    def fused_backward(self, p: Params, cache: _Cache, dy: Array, g: Grads, ctx: Ctx, relu: bool = False) -> Array:
+        """Run the backward pass, including that of a fused ReLU if `relu` is set."""
         x, mean, inv, running, n = cache
         for name, value in zip(("mean", "var"), running, strict=True):
             g[name] += len(x) * value
@@ -103,7 +107,7 @@ class BatchNorm(Layer):
             g["gamma"] += sums[1] * inv
         if not ctx.dx:
             return dy
-        if not self._moves(p, ctx):
+        if not self._uses_batch_stats(p, ctx):
             dy = relu_grad(batch_norm(x, mean, scale, shift), dy) if relu else dy
             return batch_norm(dy, np.zeros_like(mean), scale, np.zeros_like(mean))
         if ctx.exchange.allreduce is not None:
@@ -111,25 +115,27 @@ class BatchNorm(Layer):
         return batch_norm_grad(x, dy, mean, inv, scale, sums, n, gate)
 
     def cost(self, in_shape: Shape) -> Cost:
-        """In evaluation a factor and an addend for each channel, which all samples share."""
-        return priced(self, in_shape, Cost(work=2 * math.prod(self.out_shape(in_shape)), depth=2))
+        """Count one multiplication and one addition per element, as at evaluation."""
+        return add_memory_cost(self, in_shape, Cost(work=2 * math.prod(self.out_shape(in_shape)), depth=2))
 
-    def _moves(self, p: Params, ctx: Ctx) -> bool:
-        """Whether the batch is normalised by its own statistics, which the running ones follow."""
+    def _uses_batch_stats(self, p: Params, ctx: Ctx) -> bool:
+        """Return whether this pass uses batch statistics and updates the running statistics."""
         return ctx.train and not is_constant(p, "mean", "var")
 
-    def _moved(self, running: tuple[Array, Array], mean: Array, var: Array, n: int) -> tuple[Array, Array]:
-        """The running statistics after a batch of n values a channel."""
+    def _update_running_stats(
+        self, running: tuple[Array, Array], mean: Array, var: Array, n: int
+    ) -> tuple[Array, Array]:
+        """Return the updated running mean and variance after a batch with `n` values per channel."""
         kept, new = self.momentum, 1 - self.momentum
         if n == 0:
             return running
         old_mean, old_var = running
-        moved_var = old_var if n == 1 else kept * old_var + new * (n / (n - 1)) * var
-        return kept * old_mean + new * mean, moved_var
+        new_var = old_var if n == 1 else kept * old_var + new * (n / (n - 1)) * var
+        return kept * old_mean + new * mean, new_var
 
 
-def _over_workers(sums: Array, n: int, allreduce: Callable[[Array], None]) -> tuple[Array, int]:
-    """Moment sums (2, C) and count of the whole minibatch, in one message."""
+def _allreduce_moments(sums: Array, n: int, allreduce: Callable[[Array], None]) -> tuple[Array, int]:
+    """Sum the moments (2, C) and the count over all workers, in one allreduce."""
     packed = np.append(sums, float(n))
     allreduce(packed)
     return packed[:-1].reshape(sums.shape), int(packed[-1])

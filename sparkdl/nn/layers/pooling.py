@@ -1,7 +1,4 @@
-"""Pooling over images.
-
-Pooling to a given size, whatever the size of the samples.
-"""
+"""Max, average, global and adaptive pooling."""
 
 from __future__ import annotations
 
@@ -12,9 +9,10 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.cost import Cost, tree
-from sparkdl.nn.layer import Ctx, Grads, Layer, Params, priced
-from sparkdl.nn.layers._window import PairLike, as_image, check_image, counted, image_window, out_size, positive
+from sparkdl.fields import check_positive
+from sparkdl.nn.cost import Cost, reduction_depth
+from sparkdl.nn.layer import Ctx, Grads, Layer, Params, add_memory_cost
+from sparkdl.nn.layers._window import PairLike, as_image, check_image, counted, image_window, out_size
 from sparkdl.ops.adaptive import adaptive_avg, adaptive_avg_grad, adaptive_max, adaptive_max_grad, bounds
 from sparkdl.ops.pool import avg_pool, avg_pool_grad, coverage, largest, max_pool, max_pool_grad
 from sparkdl.ops.window import Padding, Pads, Pair, Window, pair
@@ -32,12 +30,19 @@ __all__ = [
 
 @dataclass(frozen=True)
 class MaxPool2D(Layer):
-    """x (N, H, W, C) -> y (N, OH, OW, C): the largest value of each window.
+    """2D max pooling.
 
-    `size`, `stride` (`size` if None), `padding` and `dilation` are as for `Conv2D`. Padding is -inf, and at most half
-    the window on a side, so that every window holds a value. NaN gives NaN; the gradient goes to one position of each
-    window, the first among equals. With `ceil_mode`, OH and OW round up: a last window may overhang the padded image,
-    unless it would start beyond the image.
+    Padding acts as -inf and may be at most half the window. NaN propagates. On ties, the gradient goes to the first
+    maximum.
+
+    Shapes: input (N, H, W, C); output (N, OH, OW, C).
+
+    Args:
+        size: Window size, as an integer or one per spatial axis.
+        stride: Step between windows. Defaults to `size`.
+        padding: "valid" (none), "same", p, (ph, pw) or ((top, bottom), (left, right)).
+        ceil_mode: Whether to round the output size up, keeping a partial last window if it starts inside the input.
+        dilation: Spacing between kernel elements, as an integer or one per spatial axis.
     """
 
     size: PairLike = 2
@@ -55,7 +60,7 @@ class MaxPool2D(Layer):
         if win.dilation != (1, 1) and not coverage((in_shape[0], in_shape[1]), win).all():
             raise InvalidValueError(
                 f"MaxPool2D: with dilation {win.dilation} and padding {win.pads} some windows miss samples of shape "
-                f"{tuple(in_shape)}. Use less of both?"
+                f"{tuple(in_shape)}. Reduce the dilation or the padding."
             )
         return (*size, in_shape[2])
 
@@ -65,25 +70,32 @@ class MaxPool2D(Layer):
         if not ctx.keep:
             y = largest(x, win)
             return y, (y, size)
-        y, at = max_pool(x, win)
-        return y, (at, size)
+        y, argmax = max_pool(x, win)
+        return y, (argmax, size)
 
     def backward(self, p: Params, cache: tuple[Array, Pair], dy: Array, g: Grads, ctx: Ctx) -> Array:
-        at, size = cache
-        return max_pool_grad(dy, at, size, _window(self, (*size, 1))[0])
+        argmax, size = cache
+        return max_pool_grad(dy, argmax, size, _window(self, (*size, 1))[0])
 
     def cost(self, in_shape: Shape) -> Cost:
         taps = math.prod(_window(self, in_shape)[0].kernel)
-        return priced(self, in_shape, Cost(work=(taps - 1) * math.prod(self.out_shape(in_shape)), depth=tree(taps)))
+        return add_memory_cost(
+            self, in_shape, Cost(work=(taps - 1) * math.prod(self.out_shape(in_shape)), depth=reduction_depth(taps))
+        )
 
 
 @dataclass(frozen=True)
 class AvgPool2D(Layer):
-    """x (N, H, W, C) -> y (N, OH, OW, C): the mean of each window.
+    """2D average pooling. Padding may be at most half the window.
 
-    Options are those of `MaxPool2D`, but there is no dilation. The mean is over the elements that lie on the image;
-    with `count_include_pad` zeros of the padding count as elements too. What overhangs the padded image in `ceil_mode`
-    never counts.
+    Shapes: input (N, H, W, C); output (N, OH, OW, C).
+
+    Args:
+        size: Window size, as an integer or one per spatial axis.
+        stride: Step between windows. Defaults to `size`.
+        padding: "valid" (none), "same", p, (ph, pw) or ((top, bottom), (left, right)).
+        ceil_mode: Whether to round the output size up, keeping a partial last window if it starts inside the input.
+        count_include_pad: Whether padding zeros count toward the mean. The overhang from `ceil_mode` never does.
     """
 
     size: PairLike = 2
@@ -101,25 +113,31 @@ class AvgPool2D(Layer):
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Pair]:
         out_size("AvgPool2D", x.shape[1:], _window(self, x.shape[1:])[0])
         size = x.shape[1], x.shape[2]
-        return avg_pool(x, *self._counted(size)), size
+        return avg_pool(x, *self._window_and_counts(size)), size
 
     def backward(self, p: Params, cache: Pair, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return avg_pool_grad(dy, cache, *self._counted(cache))
+        return avg_pool_grad(dy, cache, *self._window_and_counts(cache))
 
     def cost(self, in_shape: Shape) -> Cost:
         taps = math.prod(_window(self, in_shape)[0].kernel)
-        return priced(self, in_shape, Cost(work=taps * math.prod(self.out_shape(in_shape)), depth=tree(taps) + 1))
+        return add_memory_cost(
+            self, in_shape, Cost(work=taps * math.prod(self.out_shape(in_shape)), depth=reduction_depth(taps) + 1)
+        )
 
-    def _counted(self, size: Pair) -> tuple[Window, Array]:
+    def _window_and_counts(self, size: Pair) -> tuple[Window, Array]:
         win, pads = _window(self, (*size, 1))
         return win, coverage(size, win, pads if self.count_include_pad else ((0, 0), (0, 0)))
 
 
 @dataclass(frozen=True)
 class GlobalAvgPool(Layer):
-    """x (N, H, W, C), (N, T, C) or (N, D, H, W, C) -> y (N, C): the mean over each image, sequence or volume.
+    """Averages each channel over all positions.
 
-    Steps of a sequence whose entries all equal `mask_value` do not count; the mean of none is 0.
+    Shapes: input (N, T, C), (N, H, W, C) or (N, D, H, W, C); output (N, C).
+
+    Args:
+        mask_value: For sequences, steps whose features all equal this value are ignored. A fully masked sequence gives
+            0.
     """
 
     mask_value: float | None = None
@@ -138,25 +156,25 @@ class GlobalAvgPool(Layer):
         keep = counted(x, self.mask_value)
         if keep is None:
             return x.mean(axis=tuple(range(1, x.ndim - 1))), (x.shape, None)
-        share = keep / np.maximum(keep.sum(axis=1, keepdims=True), 1).astype(x.dtype)
-        return np.einsum("nt,ntc->nc", share, x), (x.shape, share)
+        weights = keep / np.maximum(keep.sum(axis=1, keepdims=True), 1).astype(x.dtype)
+        return np.einsum("nt,ntc->nc", weights, x), (x.shape, weights)
 
     def backward(self, p: Params, cache: tuple[Shape, Array | None], dy: Array, g: Grads, ctx: Ctx) -> Array:
-        shape, share = cache
-        if share is not None:
-            dx: Array = share[:, :, None] * dy[:, None]
+        shape, weights = cache
+        if weights is not None:
+            dx: Array = weights[:, :, None] * dy[:, None]
             return dx
         each = dy / math.prod(shape[1:-1])
         return np.broadcast_to(each.reshape(len(dy), *[1] * (len(shape) - 2), shape[-1]), shape)
 
     def cost(self, in_shape: Shape) -> Cost:
         self.out_shape(in_shape)
-        depth = tree(math.prod(in_shape[:-1])) + 1
-        return priced(self, in_shape, Cost(work=math.prod(in_shape), depth=depth))
+        depth = reduction_depth(math.prod(in_shape[:-1])) + 1
+        return add_memory_cost(self, in_shape, Cost(work=math.prod(in_shape), depth=depth))
 
 
 def _window(layer: MaxPool2D | AvgPool2D, in_shape: Shape) -> tuple[Window, Pads]:
-    """The pooling window over samples (H, W, C), its padding widened by what overhangs; and the padding proper."""
+    """Return the pooling window, whose padding includes the `ceil_mode` overhang, and the padding without it."""
     name = type(layer).__name__
     size = pair(f"{name}: size", layer.size)
     stride = size if layer.stride is None else layer.stride
@@ -175,131 +193,152 @@ def _window(layer: MaxPool2D | AvgPool2D, in_shape: Shape) -> tuple[Window, Pads
 
 
 def _overhang(start: int, end: int, kernel: int, stride: int) -> int:
-    """Elements that a window more than fits would overhang by; 0 if none would, or it started in the end padding."""
+    """Return the extra end padding that `ceil_mode` needs for a partial last window, or 0 if there is none."""
     rest = (start + end - kernel) % stride
-    last = start + end - kernel - rest + stride  # where the one more window starts
+    last = start + end - kernel - rest + stride  # start of the partial window
     return stride - rest if rest and last < start else 0
 
 
 @dataclass(frozen=True)
 class AdaptiveAvgPool2D(Layer):
-    """x (N, H, W, C) -> y (N, *size, C): the mean of each window.
+    """2D average pooling to a fixed output size, for any input size.
 
-    Along an axis of n positions, window i of m reaches from floor(i n / m) to ceil((i + 1) n / m), as in PyTorch.
-    `size` is a number or (height, width).
+    On an axis of length n with m outputs, window i spans floor(i n / m) to ceil((i + 1) n / m), as in PyTorch.
+
+    Shapes: input (N, H, W, C); output (N, *size, C).
+
+    Args:
+        size: Output size, as an integer or (height, width).
     """
 
     size: PairLike
 
     def __post_init__(self) -> None:
-        _size(self)
+        _output_size(self)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         check_image("AdaptiveAvgPool2D", in_shape)
-        return (*_size(self), in_shape[2])
+        return (*_output_size(self), in_shape[2])
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Pair]:
         self.out_shape(x.shape[1:])
-        return adaptive_avg(np.ascontiguousarray(x), _size(self)), (x.shape[1], x.shape[2])
+        return adaptive_avg(np.ascontiguousarray(x), _output_size(self)), (x.shape[1], x.shape[2])
 
     def backward(self, p: Params, cache: Pair, dy: Array, g: Grads, ctx: Ctx) -> Array:
         return adaptive_avg_grad(np.ascontiguousarray(dy), cache)
 
     def cost(self, in_shape: Shape) -> Cost:
-        return _cost(self, in_shape, division=True)
+        return _adaptive_cost(self, in_shape, division=True)
 
 
 @dataclass(frozen=True)
 class AdaptiveMaxPool2D(Layer):
-    """x (N, H, W, C) -> y (N, *size, C): the largest value of each window, which are those of `AdaptiveAvgPool2D`.
+    """2D max pooling to a fixed output size, with the windows of `AdaptiveAvgPool2D`.
 
-    The gradient goes to one position of each window, the first among equals.
+    Shapes: input (N, H, W, C); output (N, *size, C). On ties, the gradient goes to the first maximum.
+
+    Args:
+        size: Output size, as an integer or (height, width).
     """
 
     size: PairLike
 
     def __post_init__(self) -> None:
-        _size(self)
+        _output_size(self)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         check_image("AdaptiveMaxPool2D", in_shape)
-        return (*_size(self), in_shape[2])
+        return (*_output_size(self), in_shape[2])
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Pair]]:
         self.out_shape(x.shape[1:])
-        y, at = adaptive_max(x, _size(self))
-        return y, (at, (x.shape[1], x.shape[2]))
+        y, argmax = adaptive_max(x, _output_size(self))
+        return y, (argmax, (x.shape[1], x.shape[2]))
 
     def backward(self, p: Params, cache: tuple[Array, Pair], dy: Array, g: Grads, ctx: Ctx) -> Array:
         return adaptive_max_grad(dy, *cache)
 
     def cost(self, in_shape: Shape) -> Cost:
-        return _cost(self, in_shape, division=False)
+        return _adaptive_cost(self, in_shape, division=False)
 
 
 @dataclass(frozen=True)
 class AdaptiveAvgPool1D(Layer):
-    """x (N, T, C) -> y (N, size, C): the mean of each window, see `AdaptiveAvgPool2D`."""
+    """1D average pooling to a fixed output length, with the windows of `AdaptiveAvgPool2D`.
+
+    Shapes: input (N, T, C); output (N, size, C).
+
+    Args:
+        size: Output length.
+    """
 
     size: int
 
     def __post_init__(self) -> None:
-        positive("AdaptiveAvgPool1D", "size", self.size)
+        check_positive("AdaptiveAvgPool1D", "size", self.size)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return self._image.out_shape(as_image("AdaptiveAvgPool1D", in_shape))[1:]
+        return self._layer2d.out_shape(as_image("AdaptiveAvgPool1D", in_shape))[1:]
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Pair]:
         as_image("AdaptiveAvgPool1D", x.shape[1:])
-        y, cache = self._image.forward(p, x[:, None], ctx)
+        y, cache = self._layer2d.forward(p, x[:, None], ctx)
         return y[:, 0], cache
 
     def backward(self, p: Params, cache: Pair, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return self._image.backward(p, cache, dy[:, None], g, ctx)[:, 0]
+        return self._layer2d.backward(p, cache, dy[:, None], g, ctx)[:, 0]
 
     def cost(self, in_shape: Shape) -> Cost:
-        return self._image.cost(as_image("AdaptiveAvgPool1D", in_shape))
+        return self._layer2d.cost(as_image("AdaptiveAvgPool1D", in_shape))
 
     @property
-    def _image(self) -> AdaptiveAvgPool2D:
+    def _layer2d(self) -> AdaptiveAvgPool2D:
         return AdaptiveAvgPool2D((1, self.size))
 
 
 @dataclass(frozen=True)
 class AdaptiveMaxPool1D(Layer):
-    """x (N, T, C) -> y (N, size, C): the largest value of each window, see `AdaptiveMaxPool2D`."""
+    """1D max pooling to a fixed output length, with the windows of `AdaptiveAvgPool2D`.
+
+    Shapes: input (N, T, C); output (N, size, C).
+
+    Args:
+        size: Output length.
+    """
 
     size: int
 
     def __post_init__(self) -> None:
-        positive("AdaptiveMaxPool1D", "size", self.size)
+        check_positive("AdaptiveMaxPool1D", "size", self.size)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return self._image.out_shape(as_image("AdaptiveMaxPool1D", in_shape))[1:]
+        return self._layer2d.out_shape(as_image("AdaptiveMaxPool1D", in_shape))[1:]
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Pair]]:
         as_image("AdaptiveMaxPool1D", x.shape[1:])
-        y, cache = self._image.forward(p, x[:, None], ctx)
+        y, cache = self._layer2d.forward(p, x[:, None], ctx)
         return y[:, 0], cache
 
     def backward(self, p: Params, cache: tuple[Array, Pair], dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return self._image.backward(p, cache, dy[:, None], g, ctx)[:, 0]
+        return self._layer2d.backward(p, cache, dy[:, None], g, ctx)[:, 0]
 
     def cost(self, in_shape: Shape) -> Cost:
-        return self._image.cost(as_image("AdaptiveMaxPool1D", in_shape))
+        return self._layer2d.cost(as_image("AdaptiveMaxPool1D", in_shape))
 
     @property
-    def _image(self) -> AdaptiveMaxPool2D:
+    def _layer2d(self) -> AdaptiveMaxPool2D:
         return AdaptiveMaxPool2D((1, self.size))
 
 
-def _size(layer: AdaptiveAvgPool2D | AdaptiveMaxPool2D) -> Pair:
+def _output_size(layer: AdaptiveAvgPool2D | AdaptiveMaxPool2D) -> Pair:
     return pair(f"{type(layer).__name__}: size", layer.size)
 
 
-def _cost(layer: AdaptiveAvgPool2D | AdaptiveMaxPool2D, in_shape: Shape, division: bool) -> Cost:
-    """All elements of a window but one are added or compared."""
+def _adaptive_cost(layer: AdaptiveAvgPool2D | AdaptiveMaxPool2D, in_shape: Shape, division: bool) -> Cost:
+    """Return the cost of adaptive pooling: k - 1 operations for a window of k values, plus any division."""
     out = layer.out_shape(in_shape)
     lengths = [stop - start for start, stop in (bounds(n, m) for n, m in zip(in_shape[:2], out[:2], strict=True))]
     work = math.prod(int(each.sum()) for each in lengths) * out[2] - (not division) * math.prod(out)
-    return priced(layer, in_shape, Cost(work=work, depth=tree(math.prod(int(n.max()) for n in lengths)) + division))
+    return add_memory_cost(
+        layer, in_shape, Cost(work=work, depth=reduction_depth(math.prod(int(n.max()) for n in lengths)) + division)
+    )

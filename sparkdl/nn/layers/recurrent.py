@@ -1,8 +1,7 @@
-"""Recurrent layers: stacked, in one or both directions of time, with masked steps, cut or recomputed gradients.
+"""Recurrent layers: SimpleRNN, GRU and LSTM.
 
-What one recurrent layer computes over some steps of time: the parts that SimpleRNN, GRU and LSTM do not share.
-
-A cell holds no arrays. Sequences are x (T, N, D) -> h (T, N, H), time first; a state is a tuple of arrays (N, H).
+`_Recurrent` implements stacking, directions, masking, truncation and recomputation. A `Cell` implements the recurrence
+on time-major arrays, x (T, N, D) -> h (T, N, H), with a state that is a tuple of (N, H) arrays.
 """
 
 from __future__ import annotations
@@ -18,12 +17,14 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.cost import Cost, sums_of_products
-from sparkdl.nn.gradients import add_product, place, wanted
-from sparkdl.nn.initializers import GlorotUniform, Orthogonal, SideBySide, Zeros
-from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, priced
-from sparkdl.nn.layers._window import check_sequence, counted, positive
-from sparkdl.nn.layers.dropout import Dropout, draw_kept
+from sparkdl.fields import check_positive
+from sparkdl.limits import MAX_BLOCKS, check_limit
+from sparkdl.nn.cost import Cost, dot_product_cost
+from sparkdl.nn.gradients import add_product, get_accumulator, wanted
+from sparkdl.nn.initializers import GlorotUniform, Orthogonal, PerBlock, Zeros
+from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
+from sparkdl.nn.layers._window import check_sequence, counted
+from sparkdl.nn.layers.dropout import Dropout, draw_dropout_mask
 from sparkdl.ops.dropout import drop
 from sparkdl.ops.matmul import add_matmul, matmul
 from sparkdl.ops.recurrent import gru, gru_grad, lstm, lstm_grad, rnn, rnn_grad
@@ -36,9 +37,10 @@ CellState = tuple[Array, ...]
 
 @dataclass(frozen=True)
 class Cell(ABC):
-    """One layer in one direction: W (D, K H) for the input, U (H, K H) for the state, b (K H,) unless `bias` is off.
+    """The recurrence of one layer in one direction.
 
-    K gates stand side by side; each is drawn by the initializers as a matrix of its own.
+    Its K gates are concatenated in the input weights W (D, K H), the recurrent weights U (H, K H) and the bias b (K
+    H,).
     """
 
     units: int
@@ -50,98 +52,99 @@ class Cell(ABC):
     states = 1
 
     def specs(self, width: int) -> dict[str, ParamSpec]:
-        """The parameters for inputs of `width` entries."""
+        """Declare the cell's parameters for `width` input features."""
         k, h = self.gates, self.units
         specs = {
-            "W": ParamSpec((width, k * h), SideBySide(self.init, k)),
-            "U": ParamSpec((h, k * h), SideBySide(self.recurrent_init, k)),
+            "W": ParamSpec((width, k * h), PerBlock(self.init, k)),
+            "U": ParamSpec((h, k * h), PerBlock(self.recurrent_init, k)),
         }
         return specs | (self.biases() if self.bias else {})
 
     def biases(self) -> dict[str, ParamSpec]:
-        """The parameters that `bias` adds."""
+        """Declare the cell's bias parameters."""
         return {"b": ParamSpec((self.gates * self.units,), Zeros())}
 
     @abstractmethod
     def cost(self, width: int) -> Cost:
-        """Operations of one step of one sample with an input of `width` entries; no memory counted."""
+        """Return the arithmetic cost of one time step for one sample with `width` input features."""
 
-    def rest(self, rows: int, dtype: Any) -> CellState:
-        """The state before the first step: zeros."""
+    def zero_state(self, rows: int, dtype: Any) -> CellState:
+        """Return the all-zero initial state for a batch of `rows` samples."""
         return tuple(np.zeros((rows, self.units), dtype) for _ in range(self.states))
 
     @abstractmethod
     def forward(self, p: Params, x: Array, state: CellState, keep: Array | None) -> tuple[Array, CellState, Any]:
-        """(h (T, N, H), the state after the last step, cache)."""
+        """Run the cell over all steps of x. Return the outputs (T, N, H), the final state and a cache."""
 
     @abstractmethod
     def backward(
         self, p: Params, cache: Any, dy: Array, dstate: CellState, keep: Array | None, g: Grads, dx: bool = True
     ) -> tuple[Array, CellState]:
-        """(dx (T, N, D), gradient of the first state) of dy (T, N, H) and of the last state's; adds into g.
+        """Backpropagate through time, accumulating into `g`. Return the input and initial-state gradients.
 
-        Without `dx` anything may come in its place.
+        `dy` (T, N, H) and `dstate` are the gradients of the outputs and the final state. If `dx` is False, the input
+        gradient is undefined.
         """
 
 
 @dataclass(frozen=True)
 class ElmanCell(Cell):
-    """h_t = tanh(x_t W + h_{t-1} U + b)."""
+    """The plain RNN cell: `h_t = tanh(x_t W + h_{t-1} U + b)`."""
 
     def cost(self, width: int) -> Cost:
-        return sums_of_products(self.units, width + self.units, self.bias).then(Cost(work=self.units, depth=1))
+        return dot_product_cost(self.units, width + self.units, self.bias).then(Cost(work=self.units, depth=1))
 
     def forward(self, p: Params, x: Array, state: CellState, keep: Array | None) -> tuple[Array, CellState, Any]:
         h = rnn(_project(x, p), p["U"], state[0], keep)
-        return h[1:], _last(h), (x, h)
+        return h[1:], _copy_final_state(h), (x, h)
 
     def backward(
         self, p: Params, cache: Any, dy: Array, dstate: CellState, keep: Array | None, g: Grads, dx: bool = True
     ) -> tuple[Array, CellState]:
         x, h = cache
         dG, dh = rnn_grad(h, p["U"], dy, dstate[0], keep)
-        add_product(place(g, "U"), _flat(h[:-1]).T, _flat(dG))
+        add_product(get_accumulator(g, "U"), _flatten_steps(h[:-1]).T, _flatten_steps(dG))
         return _project_grad(x, dG, p, g, dx), (dh,)
 
 
 @dataclass(frozen=True)
 class LSTMCell(Cell):
-    """The long short-term memory; gates o, i, f, g."""
+    """The LSTM cell, with gates in the order output, input, forget, candidate."""
 
     gates = 4
     states = 2
 
     def cost(self, width: int) -> Cost:
-        gates = sums_of_products(4 * self.units, width + self.units, self.bias)
+        gates = dot_product_cost(4 * self.units, width + self.units, self.bias)
         return gates.then(Cost(work=9 * self.units, depth=5))  # 4 gates; f c + i g, o tanh c
 
     def biases(self) -> dict[str, ParamSpec]:
-        return {"b": ParamSpec((4 * self.units,), _forget_nothing)}
+        return {"b": ParamSpec((4 * self.units,), _init_lstm_bias)}
 
     def forward(self, p: Params, x: Array, state: CellState, keep: Array | None) -> tuple[Array, CellState, Any]:
         G = _project(x, p)
-        h, c, squashed = lstm(G, p["U"], state[0], state[1], keep)
-        return h[1:], _last(h, c), (x, G, h, c, squashed)
+        h, c, tanh_c = lstm(G, p["U"], state[0], state[1], keep)
+        return h[1:], _copy_final_state(h, c), (x, G, h, c, tanh_c)
 
     def backward(
         self, p: Params, cache: Any, dy: Array, dstate: CellState, keep: Array | None, g: Grads, dx: bool = True
     ) -> tuple[Array, CellState]:
-        x, gates, h, c, squashed = cache
-        dG, dh, dc = lstm_grad(gates, p["U"], c, squashed, dy, dstate[0], dstate[1], keep)
-        add_product(place(g, "U"), _flat(h[:-1]).T, _flat(dG))
+        x, gates, h, c, tanh_c = cache
+        dG, dh, dc = lstm_grad(gates, p["U"], c, tanh_c, dy, dstate[0], dstate[1], keep)
+        add_product(get_accumulator(g, "U"), _flatten_steps(h[:-1]).T, _flatten_steps(dG))
         return _project_grad(x, dG, p, g, dx), (dh, dc)
 
 
 @dataclass(frozen=True)
 class GRUCell(Cell):
-    """The gated recurrent unit; gates r, z, n. `bU` (H,) is the bias within the reset."""
+    """The GRU cell, with gates in the order reset, update, candidate. The reset gate also scales the bias `bU`."""
 
     gates = 3
 
     def cost(self, width: int) -> Cost:
         h = self.units
-        of_input, of_state = (sums_of_products(h, n, self.bias) for n in (width, h))
-        gates = sums_of_products(2 * h, width + h, self.bias).beside(of_input).beside(of_state)
+        of_input, of_state = (dot_product_cost(h, n, self.bias) for n in (width, h))
+        gates = dot_product_cost(2 * h, width + h, self.bias).beside(of_input).beside(of_state)
         return gates.then(Cost(work=8 * h, depth=7))  # r, z, n; r q and a sum; n + z (h - n)
 
     def biases(self) -> dict[str, ParamSpec]:
@@ -150,48 +153,48 @@ class GRUCell(Cell):
     def forward(self, p: Params, x: Array, state: CellState, keep: Array | None) -> tuple[Array, CellState, Any]:
         G = _project(x, p)
         h, q = gru(G, p["U"], p.get("bU"), state[0], keep)
-        return h[1:], _last(h), (x, G, h, q)
+        return h[1:], _copy_final_state(h), (x, G, h, q)
 
     def backward(
         self, p: Params, cache: Any, dy: Array, dstate: CellState, keep: Array | None, g: Grads, dx: bool = True
     ) -> tuple[Array, CellState]:
         x, gates, h, q = cache
         dG, dq, dh = gru_grad(gates, p["U"], h, q, dy, dstate[0], keep)
-        before, after = _flat(h[:-1]).T, 2 * self.units
+        before, after = _flatten_steps(h[:-1]).T, 2 * self.units
         if wanted(g, "U"):
-            add_matmul(before, _flat(dG)[:, :after], g["U"][:, :after])
-            add_matmul(before, _flat(dq), g["U"][:, after:])
+            add_matmul(before, _flatten_steps(dG)[:, :after], g["U"][:, :after])
+            add_matmul(before, _flatten_steps(dq), g["U"][:, after:])
         if self.bias:
-            g["bU"] += _flat(dq).sum(axis=0)
+            g["bU"] += _flatten_steps(dq).sum(axis=0)
         return _project_grad(x, dG, p, g, dx), (dh,)
 
 
-def _forget_nothing(rng: np.random.Generator, shape: Shape) -> Array:
-    """Zeros, but ones for the forget gate: the memory starts open (Jozefowicz et al. 2015)."""
+def _init_lstm_bias(rng: np.random.Generator, shape: Shape) -> Array:
+    """Initialize the LSTM bias to 1 for the forget gate and 0 elsewhere (Jozefowicz et al. 2015)."""
     b = np.zeros((4, shape[0] // 4))
     b[2] = 1
     return b.reshape(shape)
 
 
-def _flat(a: Array) -> Array:
+def _flatten_steps(a: Array) -> Array:
     return a.reshape(a.shape[0] * a.shape[1], a.shape[2])
 
 
-def _last(*states: Array) -> CellState:
-    """The states after the last step: copies, which do not keep those of all steps alive."""
+def _copy_final_state(*states: Array) -> CellState:
+    """Copy the final step of each state array, so that the full arrays can be freed."""
     return tuple(a[-1].copy() for a in states)
 
 
 def _project(x: Array, p: Params) -> Array:
-    """x W + b for all steps in one product."""
-    G = matmul(_flat(x), p["W"], bias=p.get("b"))
+    """Compute `x W + b` for all time steps in one matrix product."""
+    G = matmul(_flatten_steps(x), p["W"], bias=p.get("b"))
     return G.reshape(*x.shape[:2], G.shape[1])
 
 
 def _project_grad(x: Array, dG: Array, p: Params, g: Grads, wanted: bool) -> Array:
-    """dx if it is wanted; adds the gradients of W and b into g."""
-    rows = _flat(dG)
-    add_product(place(g, "W"), _flat(x).T, rows)
+    """Accumulate the gradients of W and b into `g`. Return the input gradient if `wanted`."""
+    rows = _flatten_steps(dG)
+    add_product(get_accumulator(g, "W"), _flatten_steps(x).T, rows)
     if "b" in p:
         g["b"] += rows.sum(axis=0)
     if not wanted:
@@ -200,20 +203,20 @@ def _project_grad(x: Array, dG: Array, p: Params, g: Grads, wanted: bool) -> Arr
 
 
 class _Steps(NamedTuple):
-    """What a stack of cells reads: x (T, N, D), which steps count (T, N, 1), and what dropout keeps for each cell."""
+    """Input of a cell stack: x (T, N, D), the padding mask `keep` (T, N, 1), and one dropout mask per cell."""
 
     x: Array
     keep: Array | None
     kept: list[Array | None]
 
     def at(self, which: slice) -> _Steps:
-        """Some of the steps."""
+        """Select a range of time steps."""
         keep, *kept = (None if a is None else a[which] for a in (self.keep, *self.kept))
         return _Steps(self.x[which], keep, kept)
 
 
-class _Piece(NamedTuple):
-    """Steps [start, stop) of a stack: the states that enter it, and its cells' caches unless they are recomputed."""
+class _Segment(NamedTuple):
+    """Time steps [start, stop) of a cell stack, with their initial states and, unless recomputed, their caches."""
 
     start: int
     stop: int
@@ -222,15 +225,15 @@ class _Piece(NamedTuple):
 
 
 class _Pass(NamedTuple):
-    """One stack of cells run in one direction."""
+    """The cache of one cell stack run in one direction."""
 
     steps: _Steps
-    pieces: list[_Piece]
+    segments: list[_Segment]
 
 
 @dataclass(frozen=True)
 class _Recurrent(Layer):
-    """What the recurrent layers share: everything but the cell. `LSTM` explains the options."""
+    """Base class for recurrent layers. Subclasses supply the cell; `LSTM` documents the options."""
 
     units: int
     layers: int = 1
@@ -246,10 +249,11 @@ class _Recurrent(Layer):
 
     def __post_init__(self) -> None:
         name = type(self).__name__
-        positive(name, "units", self.units)
-        positive(name, "layers", self.layers)
+        check_positive(name, "units", self.units)
+        check_positive(name, "layers", self.layers)
+        check_limit("layers", self.layers, MAX_BLOCKS)
         if self.truncate is not None:
-            positive(name, "truncate", self.truncate)
+            check_positive(name, "truncate", self.truncate)
         Dropout(self.dropout)  # checks the rate
         if self.dropout and self.layers == 1:
             raise InvalidValueError(
@@ -259,7 +263,7 @@ class _Recurrent(Layer):
     @property
     @abstractmethod
     def _cell(self) -> Cell:
-        """What one layer computes in one direction."""
+        """The cell that implements the recurrence."""
 
     def out_shape(self, in_shape: Shape) -> Shape:
         check_sequence(type(self).__name__, in_shape)
@@ -280,7 +284,7 @@ class _Recurrent(Layer):
         return specs
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Steps wait for each other, layers too: forward in time layer l + 1 follows layer l step by step."""
+        """Count all time steps. Stacked layers overlap on the critical path unless they are bidirectional."""
         self.out_shape(in_shape)
         steps, total, depths = in_shape[0], Cost(), list[int]()
         for layer in range(self.layers):
@@ -289,7 +293,7 @@ class _Recurrent(Layer):
             depths.append(step.depth)
         depth = steps * sum(depths) if self.bidirectional else sum(depths) + (steps - 1) * max(depths)
         between = 2 * (self.layers - 1) * steps * self._width
-        return priced(self, in_shape, replace(total, depth=depth, moved=between))
+        return add_memory_cost(self, in_shape, replace(total, depth=depth, moved=between))
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, list[list[_Pass]]]:
         W = p["l0"]["W"]
@@ -297,16 +301,16 @@ class _Recurrent(Layer):
             raise InvalidValueError(f"{type(self).__name__} expects x of shape (N, T, {len(W)}); got {x.shape}.")
         self.out_shape(x.shape[1:])
         seq = np.ascontiguousarray(x.transpose(1, 0, 2), W.dtype)
-        counts = counted(seq, self.mask_value)
-        keep = None if counts is None else counts[:, :, None]
+        mask = counted(seq, self.mask_value)
+        keep = None if mask is None else mask[:, :, None]
         caches, last = [], []
         groups, between = self._groups(), (*seq.shape[:2], self._width)
         for i, group in enumerate(groups, 1):
-            shown = self.return_sequences or i < len(groups)
+            keep_outputs = self.return_sequences or i < len(groups)
             firsts = [name == "l0" for name in group[0]]
-            kept = [None if first else draw_kept(self.dropout, between, ctx) for first in firsts]
-            runs = [self._run(p, names, _Steps(seq, keep, kept), shown) for names in group]
-            if shown:
+            kept = [None if first else draw_dropout_mask(self.dropout, between, ctx) for first in firsts]
+            runs = [self._run_stack(p, names, _Steps(seq, keep, kept), keep_outputs) for names in group]
+            if keep_outputs:
                 seq = runs[0][0] if len(runs) == 1 else np.concatenate([runs[0][0], runs[1][0][::-1]], axis=2)
             last = [state for _, state, _ in runs]
             caches.append([run for _, _, run in runs])
@@ -324,7 +328,7 @@ class _Recurrent(Layer):
                 part = slice(k * self.units, (k + 1) * self.units)
                 dlast = dy[:, part] if d is None and i == len(cache) - 1 else None
                 dseq = None if d is None else d[:: -1 if k else 1, :, part]
-                dxs.append(self._run_back(p, names, run, dseq, dlast, g, dx))
+                dxs.append(self._backprop_stack(p, names, run, dseq, dlast, g, dx))
             if not dx:
                 return dy
             d = dxs[0] if len(dxs) == 1 else dxs[0] + dxs[1]
@@ -339,90 +343,109 @@ class _Recurrent(Layer):
         return [f"l{layer}", f"l{layer}_reverse"] if self.bidirectional else [f"l{layer}"]
 
     def _groups(self) -> list[list[list[str]]]:
-        """Groups run one after the other; a group is a stack of cells by name for each direction.
+        """Return the cell names, indexed by sequential group, then direction, then position in the stack.
 
-        Forward in time all layers are one stack, so that a recomputed piece starts from its states alone. A layer in
-        both directions needs all of time from the one below.
+        Unidirectional layers form one stack, so a segment can be recomputed from its initial states alone. A
+        bidirectional layer needs the whole output of the layer below, so each is its own group.
         """
         if not self.bidirectional:
             return [[[f"l{i}" for i in range(self.layers)]]]
         return [[[name] for name in self._names(i)] for i in range(self.layers)]
 
-    def _run(self, p: Params, names: Sequence[str], steps: _Steps, shown: bool) -> tuple[Array, Array, _Pass]:
-        """The stack's outputs (T, N, H), in its own direction of time; its last state's h; what backward needs.
+    def _run_stack(
+        self, p: Params, names: Sequence[str], steps: _Steps, keep_outputs: bool
+    ) -> tuple[Array, Array, _Pass]:
+        """Run a cell stack. Return its outputs (T, N, H) in its own time order, its final h and its cache.
 
-        Unless its outputs are `shown` to others, those of the last steps stand for them.
+        If `keep_outputs` is False, only the last segment's outputs are returned.
         """
         if names[0].endswith("_reverse"):
             steps = steps.at(slice(None, None, -1))
             steps = steps._replace(x=steps.x.copy())
-        states = [self._cell.rest(steps.x.shape[1], steps.x.dtype) for _ in names]
-        ys, pieces = list[Array](), []
+        states = [self._cell.zero_state(steps.x.shape[1], steps.x.dtype) for _ in names]
+        ys, segments = list[Array](), []
         for start, stop in self._bounds(len(steps.x)):
-            entering = states
+            initial_states = states
             y, states, caches = self._forward(p, names, steps.at(slice(start, stop)), states)
-            ys = [*ys, y] if shown else [y]
-            pieces.append(_Piece(start, stop, entering, None if self.recompute else caches))
-        return ys[0] if len(ys) == 1 else np.concatenate(ys), states[-1][0], _Pass(steps, pieces)
+            ys = [*ys, y] if keep_outputs else [y]
+            segments.append(_Segment(start, stop, initial_states, None if self.recompute else caches))
+        return ys[0] if len(ys) == 1 else np.concatenate(ys), states[-1][0], _Pass(steps, segments)
 
-    def _run_back(
+    def _backprop_stack(
         self, p: Params, names: Sequence[str], run: _Pass, dy: Array | None, dlast: Array | None, g: Grads, dx: bool
     ) -> Array:
-        """dx (T, N, D) in x's order, of dy (T, N, H) in the stack's direction and of its last h; None for zeros.
+        """Backpropagate through a cell stack. Return the input gradient in input order if `dx` is set.
 
-        Without `dx` anything may come in its place.
+        `dy` is the output gradient in the stack's time order and `dlast` the gradient of its final h. None means zero.
         """
         x, (dxs, cell) = run.steps.x, (list[Array](), self._cell)
-        dstates = [cell.rest(x.shape[1], x.dtype) for _ in names]
+        dstates = [cell.zero_state(x.shape[1], x.dtype) for _ in names]
         if dlast is not None:
             dstates[-1] = (dlast, *dstates[-1][1:])
         if dy is None:
             dy = np.broadcast_to(np.zeros((), x.dtype), (*x.shape[:2], self.units))
-        for start, stop, states, caches in reversed(run.pieces):
+        for start, stop, states, caches in reversed(run.segments):
             steps, d = run.steps.at(slice(start, stop)), dy[start:stop]
             if caches is None:
                 caches = self._forward(p, names, steps, states)[2]
             for i in reversed(range(len(names))):
-                shown, name = d if steps.keep is None else d * steps.keep, names[i]
-                d, dstates[i] = cell.backward(p[name], caches[i], shown, dstates[i], steps.keep, g[name], dx or i > 0)
-                d = _dropped(d, steps.kept[i], self.dropout)
+                masked_grad, name = d if steps.keep is None else d * steps.keep, names[i]
+                d, dstates[i] = cell.backward(
+                    p[name], caches[i], masked_grad, dstates[i], steps.keep, g[name], dx or i > 0
+                )
+                d = _apply_dropout(d, steps.kept[i], self.dropout)
             if dx:
                 dxs.append(d)
             if self.truncate and start % self.truncate == 0:
-                dstates = [cell.rest(x.shape[1], x.dtype) for _ in names]
+                dstates = [cell.zero_state(x.shape[1], x.dtype) for _ in names]
         if not dx:
             return x
-        whole = dxs[0] if len(dxs) == 1 else np.concatenate(dxs[::-1])
-        return whole[::-1] if names[0].endswith("_reverse") else whole
+        input_grad = dxs[0] if len(dxs) == 1 else np.concatenate(dxs[::-1])
+        return input_grad[::-1] if names[0].endswith("_reverse") else input_grad
 
     def _forward(
         self, p: Params, names: Sequence[str], steps: _Steps, states: list[CellState]
     ) -> tuple[Array, list[CellState], list[Any]]:
-        """Some steps of a stack: outputs, the states after them, the cells' caches."""
+        """Run a cell stack over one time segment. Return the outputs, the final states and the caches."""
         (x, keep, masks), caches, after = steps, list[Any](), list[CellState]()
         for name, state, kept in zip(names, states, masks, strict=True):
-            h, end, cache = self._cell.forward(p[name], _dropped(x, kept, self.dropout), state, keep)
+            h, end, cache = self._cell.forward(p[name], _apply_dropout(x, kept, self.dropout), state, keep)
             x = h if keep is None else h * keep
             after.append(end)
             caches.append(cache)
         return x, after, caches
 
     def _bounds(self, steps: int) -> list[tuple[int, int]]:
-        """Where the steps are cut: wherever gradients are, and into pieces of about sqrt(T) if they are recomputed."""
+        """Split time into segments at each truncation point and, if recomputing, every sqrt(T) steps."""
         lengths = [self.truncate or steps, math.ceil(math.sqrt(steps)) if self.recompute else steps]
         cuts = sorted({0, steps} | {at for length in lengths for at in range(0, steps, length)})
         return list(itertools.pairwise(cuts))
 
 
-def _dropped(x: Array, kept: Array | None, rate: float) -> Array:
+def _apply_dropout(x: Array, kept: Array | None, rate: float) -> Array:
     return x if kept is None else drop(x, kept, rate)
 
 
 @dataclass(frozen=True)
 class SimpleRNN(_Recurrent):
-    """The recurrent layer of Elman (1990): h_t = tanh(x_t W + h_{t-1} U + b); x (N, T, D) -> y (N, H) or (N, T, H).
+    """Elman recurrent layer: `h_t = tanh(x_t W + h_{t-1} U + b)`, starting from h = 0.
 
-    W (D, H), U (H, H), b (H,). The options are those of `LSTM`.
+    Shapes: input (N, T, D); output (N, H) or (N, T, H); parameters W (D, H), U (H, H), b (H,).
+
+    Args:
+        units: Size H of the hidden state.
+        layers: Number of stacked layers.
+        bidirectional: Whether to also run backward in time and concatenate both outputs, giving 2 H features.
+        return_sequences: Whether to return the output of every step instead of only the last unmasked one.
+        mask_value: Steps whose features all equal this value are padding. They are ignored and stay padding in the
+            output. None disables masking.
+        truncate: Number of steps after which gradients are cut (truncated BPTT). None backpropagates through all steps.
+        recompute: Whether to store only every sqrt(T)-th state and recompute the rest during backward. This saves
+            memory for about a third more time (Chen et al. 2016).
+        bias: Whether to add a learned bias.
+        init: Initializer for the weights.
+        recurrent_init: Initializer for the recurrent weights U.
+        dropout: Dropout rate between stacked layers.
     """
 
     @property
@@ -432,12 +455,31 @@ class SimpleRNN(_Recurrent):
 
 @dataclass(frozen=True)
 class GRU(_Recurrent):
-    """The gated recurrent unit (Cho et al. 2014): x (N, T, D) -> y (N, H) or (N, T, H), see `LSTM` for the options.
+    """Gated recurrent unit layer (Cho et al. 2014).
 
-        r, z = sigmoid(x_t W + h_{t-1} U + b),   n = tanh(x_t W + b + r (h_{t-1} U + bU)),   h_t = (1 - z) n + z h_{t-1}
+    Each gate uses its own slice of the parameters, in the order r, z, n. As in PyTorch, the reset gate is applied after
+    the product with U::
 
-    each with its slice of W (D, 3 H), U (H, 3 H), b (3 H,) in the order r, z, n; bU (H,). The reset acts after the
-    product with U, as in cuDNN, PyTorch and Keras.
+        r, z = sigmoid(x_t W + h_{t-1} U + b)
+        n = tanh(x_t W + b + r * (h_{t-1} U + bU))
+        h_t = (1 - z) * n + z * h_{t-1}
+
+    Shapes: input (N, T, D); output (N, H) or (N, T, H); parameters W (D, 3 H), U (H, 3 H), b (3 H,), bU (H,).
+
+    Args:
+        units: Size H of the hidden state.
+        layers: Number of stacked layers.
+        bidirectional: Whether to also run backward in time and concatenate both outputs, giving 2 H features.
+        return_sequences: Whether to return the output of every step instead of only the last unmasked one.
+        mask_value: Steps whose features all equal this value are padding. They are ignored and stay padding in the
+            output. None disables masking.
+        truncate: Number of steps after which gradients are cut (truncated BPTT). None backpropagates through all steps.
+        recompute: Whether to store only every sqrt(T)-th state and recompute the rest during backward. This saves
+            memory for about a third more time (Chen et al. 2016).
+        bias: Whether to add a learned bias.
+        init: Initializer for the weights.
+        recurrent_init: Initializer for the recurrent weights U, applied to each gate.
+        dropout: Dropout rate between stacked layers.
     """
 
     @property
@@ -447,27 +489,37 @@ class GRU(_Recurrent):
 
 @dataclass(frozen=True)
 class LSTM(_Recurrent):
-    """The long short-term memory (Hochreiter & Schmidhuber 1997): x (N, T, D) -> y (N, H) or (N, T, H).
+    """Long short-term memory layer (Hochreiter and Schmidhuber 1997).
 
-        o, i, f = sigmoid(x_t W + h_{t-1} U + b),   g = tanh(x_t W + h_{t-1} U + b)
-        c_t = f c_{t-1} + i g,   h_t = o tanh(c_t)
+    Each gate uses its own slice of the parameters, in the order o, i, f, g. The states start at 0 and the forget gate's
+    bias at 1::
 
-    each with its slice of W (D, 4 H), U (H, 4 H), b (4 H,) in the order o, i, f, g; H = `units`. b starts at 1 for f,
-    else at 0. All states start at 0.
+        o, i, f = sigmoid(x_t W + h_{t-1} U + b)
+        g = tanh(x_t W + h_{t-1} U + b)
+        c_t = f * c_{t-1} + i * g
+        h_t = o * tanh(c_t)
 
-    y is the output of the last step, or of all with `return_sequences`. `bidirectional` puts the outputs of a second
-    pass, backward in time, beside it: y has 2 H entries, and the backward pass ends at the first step. `layers` are
-    stacked, each over the outputs of the one below, of which training drops a share `dropout`, as `Dropout` does. A
-    step where all entries of x equal `mask_value` does not count: the state passes over it, its output is the mark
-    again, and "the last step" is the last that counts.
+    Shapes: input (N, T, D); output (N, H) or (N, T, H); parameters W (D, 4 H), U (H, 4 H), b (4 H,). They are named by
+    layer and direction: `l0/W`, `l0_reverse/W`, `l1/W` and so on.
 
-    Gradients run through all of time, unless `truncate` cuts them every so many steps from the start of each
-    direction. With `recompute` only the states at every sqrt(T)-th step are kept, and what lies between is computed
-    again in the backward pass: about a third more time for memory that grows with sqrt(T), besides the sequences that
-    go in and come out (of each layer, if bidirectional) (Chen et al. 2016).
+    Args:
+        units: Size H of the hidden state.
+        layers: Number of stacked layers.
+        bidirectional: Whether to also run backward in time and concatenate both outputs, giving 2 H features.
+        return_sequences: Whether to return the output of every step instead of only the last unmasked one.
+        mask_value: Steps whose features all equal this value are padding. They are ignored and stay padding in the
+            output. None disables masking.
+        truncate: Number of steps after which gradients are cut (truncated BPTT). None backpropagates through all steps.
+        recompute: Whether to store only every sqrt(T)-th state and recompute the rest during backward. This saves
+            memory for about a third more time (Chen et al. 2016).
+        bias: Whether to add a learned bias.
+        init: Initializer for the weights.
+        recurrent_init: Initializer for the recurrent weights U, applied to each gate.
+        dropout: Dropout rate between stacked layers.
 
-    Parameters of layer l are `l{l}/W`, `l{l}/U`, `l{l}/b`, those of its backward pass `l{l}_reverse/...`; biases are
-    absent unless `bias`. `init` draws W, `recurrent_init` U, gate by gate.
+    Example:
+        >>> LSTM(32, bidirectional=True, return_sequences=True).out_shape((20, 8))
+        (20, 64)
     """
 
     @property

@@ -10,9 +10,10 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
+from sparkdl.fields import check_choice
 from sparkdl.nn.cost import Cost
-from sparkdl.nn.layer import Ctx, Grads, Layer, Params, priced
-from sparkdl.nn.layers._window import PairLike, check_choice, check_image
+from sparkdl.nn.layer import Ctx, Grads, Layer, Params, add_memory_cost
+from sparkdl.nn.layers._window import PairLike, check_image
 from sparkdl.ops.pad import crop2d, pad2d
 from sparkdl.ops.resample import bilinear, bilinear_grad, nearest, nearest_grad
 from sparkdl.ops.window import Padding, Pads, Pair, pair, resolve_padding
@@ -24,44 +25,53 @@ Interpolation = Literal["nearest", "bilinear"]
 
 @dataclass(frozen=True)
 class ZeroPad2D(Layer):
-    """x (N, H, W, C) -> y (N, top + H + bottom, left + W + right, C), zero in the margin.
+    """Pads the borders of images with zeros.
 
-    `padding` is p, (ph, pw) or ((top, bottom), (left, right)).
+    Shapes: input (N, H, W, C); output (N, top + H + bottom, left + W + right, C).
+
+    Args:
+        padding: Pixels to add: p, (ph, pw) or ((top, bottom), (left, right)).
     """
 
     padding: int | Pair | Pads = 1
 
     def __post_init__(self) -> None:
-        _sides("ZeroPad2D", self.padding)
+        _parse_borders("ZeroPad2D", self.padding)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         check_image("ZeroPad2D", in_shape)
-        rows, cols = _sides("ZeroPad2D", self.padding)
+        rows, cols = _parse_borders("ZeroPad2D", self.padding)
         return in_shape[0] + sum(rows), in_shape[1] + sum(cols), in_shape[2]
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, None]:
         self.out_shape(x.shape[1:])
-        return pad2d(x, _sides("ZeroPad2D", self.padding)), None
+        return pad2d(x, _parse_borders("ZeroPad2D", self.padding)), None
 
     def backward(self, p: Params, cache: None, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return crop2d(dy, _sides("ZeroPad2D", self.padding))
+        return crop2d(dy, _parse_borders("ZeroPad2D", self.padding))
 
     def cost(self, in_shape: Shape) -> Cost:
-        return priced(self, in_shape, Cost())
+        return add_memory_cost(self, in_shape, Cost())
 
 
 @dataclass(frozen=True)
 class Crop2D(Layer):
-    """x (N, H, W, C) -> y (N, H - top - bottom, W - left - right, C); `crop` as the padding of `ZeroPad2D`."""
+    """Removes pixels from the borders of images.
+
+    Shapes: input (N, H, W, C); output (N, H - top - bottom, W - left - right, C).
+
+    Args:
+        crop: Pixels to remove: p, (ph, pw) or ((top, bottom), (left, right)).
+    """
 
     crop: int | Pair | Pads = 1
 
     def __post_init__(self) -> None:
-        _sides("Crop2D", self.crop)
+        _parse_borders("Crop2D", self.crop)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         check_image("Crop2D", in_shape)
-        rows, cols = _sides("Crop2D", self.crop)
+        rows, cols = _parse_borders("Crop2D", self.crop)
         h, w = in_shape[0] - sum(rows), in_shape[1] - sum(cols)
         if min(h, w) < 1:
             raise InvalidValueError(f"Crop2D(crop={self.crop}) leaves nothing of samples of shape {tuple(in_shape)}.")
@@ -69,10 +79,10 @@ class Crop2D(Layer):
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, None]:
         self.out_shape(x.shape[1:])
-        return crop2d(x, _sides("Crop2D", self.crop)), None
+        return crop2d(x, _parse_borders("Crop2D", self.crop)), None
 
     def backward(self, p: Params, cache: None, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return pad2d(dy, _sides("Crop2D", self.crop))
+        return pad2d(dy, _parse_borders("Crop2D", self.crop))
 
     def cost(self, in_shape: Shape) -> Cost:
         return Cost()  # a view
@@ -80,7 +90,14 @@ class Crop2D(Layer):
 
 @dataclass(frozen=True)
 class PadChannels(Layer):
-    """x (N, ..., C) -> y (N, ..., before + C + after), zero in the new channels."""
+    """Pads the channel axis with zeros.
+
+    Shapes: input (N, ..., C); output (N, ..., before + C + after).
+
+    Args:
+        before: Number of channels to prepend.
+        after: Number of channels to append.
+    """
 
     before: int = 0
     after: int = 0
@@ -102,14 +119,18 @@ class PadChannels(Layer):
         return dy[..., self.before : dy.shape[-1] - self.after]
 
     def cost(self, in_shape: Shape) -> Cost:
-        return priced(self, in_shape, Cost())
+        return add_memory_cost(self, in_shape, Cost())
 
 
 @dataclass(frozen=True)
 class UpSample2D(Layer):
-    """x (N, H, W, C) -> y (N, sh H, sw W, C), enlarged by whole factors `scale` = s or (sh, sw).
+    """Enlarges images by integer factors.
 
-    `mode` "nearest" repeats pixels; "bilinear" is linear between the pixels' centres (align_corners=False in PyTorch).
+    Shapes: input (N, H, W, C); output (N, sh * H, sw * W, C).
+
+    Args:
+        scale: The factor, as an integer or (sh, sw).
+        mode: "nearest" repeats pixels. "bilinear" interpolates like PyTorch with `align_corners=False`.
     """
 
     scale: PairLike = 2
@@ -132,18 +153,18 @@ class UpSample2D(Layer):
         return (nearest_grad if self.mode == "nearest" else bilinear_grad)(dy, self._factors())
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Bilinear, a number is a x + b y along the rows, then along the columns."""
+        """Count one linear interpolation per axis in bilinear mode. Nearest mode only copies."""
         y = self.out_shape(in_shape)
         if self.mode == "nearest":
-            return priced(self, in_shape, Cost())
-        return priced(self, in_shape, Cost(work=3 * (y[0] * in_shape[1] * y[2] + math.prod(y)), depth=4))
+            return add_memory_cost(self, in_shape, Cost())
+        return add_memory_cost(self, in_shape, Cost(work=3 * (y[0] * in_shape[1] * y[2] + math.prod(y)), depth=4))
 
     def _factors(self) -> Pair:
         return pair("UpSample2D: scale", self.scale)
 
 
-def _sides(layer: str, sides: Padding) -> Pads:
-    """p, (ph, pw) or ((top, bottom), (left, right)) -> the last of these. Raises ValueError for anything else."""
+def _parse_borders(layer: str, sides: Padding) -> Pads:
+    """Normalize a border size to ((top, bottom), (left, right)). Raise ValueError if it is invalid."""
     try:
         if isinstance(sides, str):
             raise InvalidValueError(f"sides must be numbers of pixels; got {sides!r}")

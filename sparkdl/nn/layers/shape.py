@@ -1,9 +1,4 @@
-"""Layers that only rearrange.
-
-Parts of samples along one axis, and margins around them. Axes of a sample are numbered from 0, as in `Permute`.
-
-Sums, means and extremes along axes of the samples.
-"""
+"""Layers that reshape, index, pad and reduce. Axes are numbered from 0 and exclude the batch axis."""
 
 from __future__ import annotations
 
@@ -15,22 +10,22 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.cost import Cost, tree
-from sparkdl.nn.layer import Ctx, Grads, Layer, Params, priced
-from sparkdl.nn.layers._window import check_choice
+from sparkdl.fields import check_choice
+from sparkdl.nn.cost import Cost, reduction_depth
+from sparkdl.nn.layer import Ctx, Grads, Layer, Params, add_memory_cost
 
 __all__ = ["Flatten", "Pad", "Permute", "Reduce", "Reshape", "Slice", "Take"]
 
 
 @dataclass(frozen=True)
 class Flatten(Layer):
-    """x (N, ...) -> y (N, D): one row a sample, the last axis running fastest."""
+    """Flattens each sample to a vector in row-major order: (N, ...) -> (N, D)."""
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return (math.prod(in_shape),)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Shape]:
-        # The width is named, not -1: that cannot be inferred for a batch of no rows.
+        # NumPy cannot infer a size of -1 for an empty batch.
         return x.reshape(len(x), math.prod(x.shape[1:])), x.shape
 
     def backward(self, p: Params, cache: Shape, dy: Array, g: Grads, ctx: Ctx) -> Array:
@@ -42,7 +37,11 @@ class Flatten(Layer):
 
 @dataclass(frozen=True)
 class Reshape(Layer):
-    """x (N, ...) -> y (N, *shape), the last axis running fastest; one entry of `shape` may be -1: what is left."""
+    """Reshapes each sample in row-major order: (N, ...) -> (N, *shape).
+
+    Args:
+        shape: Output shape without the batch axis. One size may be -1, and is then inferred.
+    """
 
     shape: Sequence[int]
 
@@ -50,7 +49,7 @@ class Reshape(Layer):
         shape = self.shape if isinstance(self.shape, Sequence) else (self.shape,)
         if not all(isinstance(n, int | np.integer) for n in shape) or min(shape, default=1) < -1 or 0 in shape:
             raise InvalidValueError(
-                f"Reshape(shape={self.shape!r}): sizes are integers of at least 1, or -1 for one of them."
+                f"Reshape(shape={self.shape!r}): sizes must be integers of at least 1, or -1 for one of them."
             )
         if list(shape).count(-1) > 1:
             raise InvalidValueError(f"Reshape(shape={self.shape!r}): only one size can be inferred.")
@@ -76,9 +75,10 @@ class Reshape(Layer):
 
 @dataclass(frozen=True)
 class Permute(Layer):
-    """x (N, ...) -> y with the axes of its samples in another order: axis i of y is axis `order[i]` of x.
+    """Reorders the axes of each sample. `Permute((1, 0))` turns (N, T, C) into (N, C, T).
 
-    The axes of a sample are numbered from 0; the batch stays in front. Permute((1, 0)) turns (N, T, C) to (N, C, T).
+    Args:
+        order: For each output axis, the input axis that it comes from, numbered from 0 without the batch axis.
     """
 
     order: Sequence[int]
@@ -111,7 +111,14 @@ class Permute(Layer):
 
 @dataclass(frozen=True)
 class Slice(Layer):
-    """x (N, ...) -> y, the entries start, start + step, ... before `stop` of one axis, counted as Python counts."""
+    """Selects `start:stop:step` along one axis, with Python's slicing rules.
+
+    Args:
+        axis: The sample axis, numbered from 0 without the batch axis.
+        start: First index.
+        stop: End index, exclusive.
+        step: Step between indices. It may be negative.
+    """
 
     axis: int
     start: int | None = None
@@ -123,18 +130,18 @@ class Slice(Layer):
             raise InvalidValueError(f"{self}: the step must not be 0.")
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        n = len(range(_length(self, self.axis, in_shape))[self._range])
+        n = len(range(_get_axis_length(self, self.axis, in_shape))[self._range])
         if n == 0:
             raise InvalidValueError(f"{self} leaves nothing of samples of shape {tuple(in_shape)}.")
-        return _with(in_shape, self.axis, n)
+        return _replace_size(in_shape, self.axis, n)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Shape]:
         self.out_shape(x.shape[1:])
-        return x[_at(self.axis, self._range)], x.shape
+        return x[_build_index(self.axis, self._range)], x.shape
 
     def backward(self, p: Params, cache: Shape, dy: Array, g: Params, ctx: Ctx) -> Array:
         dx = np.zeros(cache, dy.dtype)
-        dx[_at(self.axis, self._range)] = dy
+        dx[_build_index(self.axis, self._range)] = dy
         return dx
 
     def cost(self, in_shape: Shape) -> Cost:
@@ -147,7 +154,12 @@ class Slice(Layer):
 
 @dataclass(frozen=True)
 class Take(Layer):
-    """x (N, ...) -> y, whose i-th entry along one axis is the `indices[i]`-th of x; an index may occur repeatedly."""
+    """Gathers fixed indices along one axis, like `numpy.take`.
+
+    Args:
+        axis: The sample axis, numbered from 0 without the batch axis.
+        indices: Non-negative indices, which may repeat.
+    """
 
     axis: int
     indices: Sequence[int]
@@ -155,13 +167,15 @@ class Take(Layer):
     def __post_init__(self) -> None:
         object.__setattr__(self, "indices", tuple(int(i) for i in self.indices))
         if not self.indices or min(self.indices) < 0:
-            raise InvalidValueError(f"{self}: needs indices, counted from 0.")
+            raise InvalidValueError(f"{self}: indices must be a non-empty list of integers >= 0.")
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        n = _length(self, self.axis, in_shape)
+        n = _get_axis_length(self, self.axis, in_shape)
         if max(self.indices) >= n:
-            raise InvalidValueError(f"{self}: axis {self.axis} of samples {tuple(in_shape)} has {n} entries.")
-        return _with(in_shape, self.axis, len(self.indices))
+            raise InvalidValueError(
+                f"{self}: index out of range; axis {self.axis} of samples {tuple(in_shape)} has {n} entries."
+            )
+        return _replace_size(in_shape, self.axis, len(self.indices))
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Shape]:
         self.out_shape(x.shape[1:])
@@ -173,12 +187,19 @@ class Take(Layer):
         return dx
 
     def cost(self, in_shape: Shape) -> Cost:
-        return priced(self, in_shape, Cost())
+        return add_memory_cost(self, in_shape, Cost())
 
 
 @dataclass(frozen=True)
 class Pad(Layer):
-    """x (N, ...) -> y with `before` and `after` more entries along one axis, all of them `value`."""
+    """Pads one axis with a constant.
+
+    Args:
+        axis: The sample axis, numbered from 0 without the batch axis.
+        before: Number of elements to prepend.
+        after: Number of elements to append.
+        value: The fill value.
+    """
 
     axis: int
     before: int = 0
@@ -190,7 +211,9 @@ class Pad(Layer):
             raise InvalidValueError(f"{self}: the numbers of new entries must be at least 0.")
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return _with(in_shape, self.axis, self.before + _length(self, self.axis, in_shape) + self.after)
+        return _replace_size(
+            in_shape, self.axis, self.before + _get_axis_length(self, self.axis, in_shape) + self.after
+        )
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, int]:
         self.out_shape(x.shape[1:])
@@ -198,33 +221,35 @@ class Pad(Layer):
         return np.pad(x, sides, constant_values=self.value), x.shape[self.axis + 1]
 
     def backward(self, p: Params, cache: int, dy: Array, g: Params, ctx: Ctx) -> Array:
-        dx: Array = dy[_at(self.axis, slice(self.before, self.before + cache))]
+        dx: Array = dy[_build_index(self.axis, slice(self.before, self.before + cache))]
         return dx
 
     def cost(self, in_shape: Shape) -> Cost:
-        return priced(self, in_shape, Cost())
+        return add_memory_cost(self, in_shape, Cost())
 
 
-def _length(layer: Layer, axis: int, in_shape: Shape) -> int:
+def _get_axis_length(layer: Layer, axis: int, in_shape: Shape) -> int:
     if not 0 <= axis < len(in_shape):
         raise InvalidValueError(f"{layer}: samples of shape {tuple(in_shape)} have no axis {axis}; axes count from 0.")
     return in_shape[axis]
 
 
-def _with(in_shape: Shape, axis: int, n: int) -> Shape:
+def _replace_size(in_shape: Shape, axis: int, n: int) -> Shape:
     return (*in_shape[:axis], n, *in_shape[axis + 1 :])
 
 
-def _at(axis: int, which: slice) -> tuple[slice, ...]:
-    """The index of x (N, ...) that applies `which` to one axis of the samples."""
+def _build_index(axis: int, which: slice) -> tuple[slice, ...]:
+    """Build the index tuple that applies the slice `which` to one sample axis of a batch."""
     return (slice(None),) * (axis + 1) + (which,)
 
 
 @dataclass(frozen=True)
 class Reduce(Layer):
-    """x (N, ...) -> y without the `axes`: the "mean", "sum", "max" or "min" along them, `how` says which.
+    """Reduces each sample over the given axes and removes them. Tied maxima or minima share the gradient equally.
 
-    Axes of a sample are numbered from 0. The gradient of an extreme is shared equally by all entries that equal it.
+    Args:
+        how: "mean", "sum", "max" or "min".
+        axes: The sample axes, numbered from 0 without the batch axis.
     """
 
     how: str
@@ -245,26 +270,26 @@ class Reduce(Layer):
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
         self.out_shape(x.shape[1:])
         if self.how in ("max", "min"):
-            return getattr(x, self.how)(axis=self._ours), x
-        return getattr(x, self.how)(axis=self._ours), np.broadcast_to(np.zeros((), x.dtype), x.shape)  # the shape
+            return getattr(x, self.how)(axis=self._array_axes), x
+        return getattr(x, self.how)(axis=self._array_axes), np.broadcast_to(np.zeros((), x.dtype), x.shape)  # the shape
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Params, ctx: Ctx) -> Array:
-        wide = np.expand_dims(dy, self._ours)
+        expanded = np.expand_dims(dy, self._array_axes)
         if self.how in ("max", "min"):
-            chosen = cache == getattr(cache, self.how)(axis=self._ours, keepdims=True)
-            dx: Array = chosen * (wide / chosen.sum(axis=self._ours, keepdims=True).astype(dy.dtype))
+            chosen = cache == getattr(cache, self.how)(axis=self._array_axes, keepdims=True)
+            dx: Array = chosen * (expanded / chosen.sum(axis=self._array_axes, keepdims=True).astype(dy.dtype))
             return dx
         if self.how == "mean":
-            wide = wide / math.prod(cache.shape[axis] for axis in self._ours)
-        return np.broadcast_to(wide, cache.shape)
+            expanded = expanded / math.prod(cache.shape[axis] for axis in self._array_axes)
+        return np.broadcast_to(expanded, cache.shape)
 
     def cost(self, in_shape: Shape) -> Cost:
         terms = math.prod(in_shape[axis] for axis in self.axes)
         mean = self.how == "mean"
         work = (terms - 1 + mean) * math.prod(self.out_shape(in_shape))
-        return priced(self, in_shape, Cost(work=work, depth=tree(terms) + mean))
+        return add_memory_cost(self, in_shape, Cost(work=work, depth=reduction_depth(terms) + mean))
 
     @property
-    def _ours(self) -> tuple[int, ...]:
-        """The axes of x (N, ...)."""
+    def _array_axes(self) -> tuple[int, ...]:
+        """The reduced axes, shifted by one for the batch axis."""
         return tuple(axis + 1 for axis in self.axes)

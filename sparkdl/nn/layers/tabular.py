@@ -1,4 +1,4 @@
-"""From samples made of named parts to one vector: the first layer of networks for tables."""
+"""The input layer of tabular models."""
 
 from __future__ import annotations
 
@@ -11,29 +11,29 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
+from sparkdl.fields import check_positive
 from sparkdl.inputs import Input, Inputs
 from sparkdl.nn.cost import Cost
-from sparkdl.nn.gradients import add, place
+from sparkdl.nn.gradients import add, get_accumulator
 from sparkdl.nn.initializers import RandomNormal
-from sparkdl.nn.layer import Ctx, Layer, Params, ParamSpec, priced
-from sparkdl.nn.layers._window import positive
+from sparkdl.nn.layer import Ctx, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.ops.embedding import embed, embed_grad
 from sparkdl.ops.piecewise import piecewise, piecewise_grad
 
 __all__ = ["NUMBERS", "TableEmbedding", "part_key"]
 
-NUMBERS = "numbers"  # where the parameters lie that all numbers among bins share
+NUMBERS = "numbers"  # parameter prefix for the binned numeric columns
 
 
 @dataclass(frozen=True)
-class _Rows:
-    """Normal draws, but zeros for missing and unseen values (indices 0 and 1), which training may never see."""
+class _CategoryInit:
+    """Normal initializer that zeroes rows 0 and 1 (missing and unseen), which training may never update."""
 
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
         return self.rows(rng, 0, shape)
 
     def rows(self, rng: np.random.Generator, start: int, shape: Shape) -> Array:
-        """Those from `start` on."""
+        """Draw a chunk of embedding rows that begins at row `start`."""
         table = 0.3 * rng.standard_normal(shape)
         table[: max(0, 2 - start)] = 0
         return table
@@ -47,18 +47,20 @@ class _Cache(NamedTuple):
 
 @dataclass(frozen=True)
 class TableEmbedding(Layer):
-    """Turns the named parts of a sample into vectors and joins them: x (N, S) -> y (N, D).
+    """Embeds each column of a tabular row and concatenates the results.
 
-    A category with index i becomes row i of its table E (size, dim). A list of categories becomes the sum of its rows,
-    without those of index 0, which marks the end of a short list. A number among M bins, with position b + f and
-    standardised value z, becomes
+    A categorical column is looked up in its embedding table E (size, dim). A list of categories becomes the sum of its
+    embeddings, ignoring the padding index 0.
 
-        v + sum_{m<b} w_m + f w_b + z l        or, missing, v + w_M
+    A numeric column with M bins gets a piecewise-linear embedding (Gorishniy et al. 2022, arXiv:2203.05556): `v +
+    sum_{m<b} w_m + f * w_b + z * l` for a standardized value z at fraction f of bin b, or `v + w_M` if missing. Other
+    numeric columns pass through.
 
-    which is linear within each bin; w (J, M + 1, dim), v and l (J, dim) for all J such numbers together. All other
-    numbers stay as they are. `Input.dim` of a category stands in for `dim`.
+    Shapes: input (N, S); output (N, D); for J binned columns, parameters w (J, M + 1, dim), v and l (J, dim).
 
-    Source: Gorishniy et al. 2022 (arXiv:2203.05556).
+    Args:
+        inputs: The feature columns, in the order in which they appear in a row.
+        dim: Embedding size. A categorical column's `Input.dim` overrides it.
     """
 
     inputs: Sequence[Input]
@@ -66,14 +68,14 @@ class TableEmbedding(Layer):
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "inputs", tuple(self.inputs))
-        positive("TableEmbedding", "dim", self.dim)
+        check_positive("TableEmbedding", "dim", self.dim)
         if not self.inputs:
             raise InvalidValueError("TableEmbedding needs at least one input.")
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if tuple(in_shape) != tuple(Inputs(self.inputs)):
             raise InvalidValueError(
-                f"TableEmbedding takes samples of shape {tuple(Inputs(self.inputs))}, the parts "
+                f"TableEmbedding takes samples of shape {tuple(Inputs(self.inputs))} for the columns "
                 f"{', '.join(part.name for part in self.inputs)}; got {tuple(in_shape)}."
             )
         return (sum(self._width(part) for part in self.inputs),)
@@ -88,46 +90,46 @@ class TableEmbedding(Layer):
             specs[f"{NUMBERS}/l"] = ParamSpec((numbers, self.dim), RandomNormal(0.3))
         for part in self.inputs:
             if part.size:
-                specs[f"{part_key(part)}/E"] = ParamSpec((part.size, self._width(part)), _Rows())
+                specs[f"{part_key(part)}/E"] = ParamSpec((part.size, self._width(part)), _CategoryInit())
         return specs
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _Cache]:
         dtype = next(iter(_leaves(p)), x).dtype
         position, z = (x[:, [at.start + i for _, at in self._binned]] for i in (0, 1))
         z = z.astype(dtype)
-        curves = None
+        numeric_vectors = None
         if self._binned:
-            own = p[NUMBERS]
-            curves = piecewise(position, z, own["w"], own["v"], own["l"])
+            numeric_params = p[NUMBERS]
+            numeric_vectors = piecewise(position, z, numeric_params["w"], numeric_params["v"], numeric_params["l"])
         pieces, indices, number = list[Array](), dict[str, Array](), 0
         for part, at in self._slices:
-            if part.bins and curves is not None:
-                pieces.append(curves[:, number])
+            if part.bins and numeric_vectors is not None:
+                pieces.append(numeric_vectors[:, number])
                 number += 1
             elif part.size:
                 indices[part.name] = index = x[:, at].astype(np.intp)
-                pieces.append(_looked_up(p[part_key(part)]["E"], index))
+                pieces.append(_embed_categories(p[part_key(part)]["E"], index))
             else:
                 pieces.append(x[:, at].astype(dtype))
         return np.concatenate(pieces, axis=1), _Cache(position, z, indices)
 
     def backward(self, p: Params, cache: _Cache, dy: Array, g: Params, ctx: Ctx) -> Array:
-        at, curves = 0, list[Array]()
+        at, numeric_vectors = 0, list[Array]()
         for part in self.inputs:
             piece = dy[:, at : at + self._width(part)]
             at += self._width(part)
             if part.bins:
-                curves.append(piece)
+                numeric_vectors.append(piece)
             elif part.size:
                 index = cache.indices[part.name]
                 rows = np.repeat(piece, index.shape[1], axis=0) if index.shape[1] > 1 else np.ascontiguousarray(piece)
                 flat = index.reshape(-1)
                 kept = np.flatnonzero(flat) if index.shape[1] > 1 else slice(None)
                 embed_grad(g[part_key(part)]["E"][...], flat[kept], rows[kept])
-        if curves:
-            grads = piecewise_grad(cache.position, cache.z, np.stack(curves, axis=1), self._bins)
+        if numeric_vectors:
+            grads = piecewise_grad(cache.position, cache.z, np.stack(numeric_vectors, axis=1), self._bins)
             for name, grad in zip(("w", "v", "l"), grads, strict=True):
-                add(place(g[NUMBERS], name), grad)
+                add(get_accumulator(g[NUMBERS], name), grad)
         return np.zeros((len(dy), Inputs(self.inputs)[0]), dy.dtype) if ctx.dx else dy
 
     def lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
@@ -135,7 +137,7 @@ class TableEmbedding(Layer):
 
     def cost(self, in_shape: Shape) -> Cost:
         width = self.out_shape(in_shape)[0]
-        return priced(self, in_shape, Cost(work=2 * width, depth=1))
+        return add_memory_cost(self, in_shape, Cost(work=2 * width, depth=1))
 
     @cached_property
     def _slices(self) -> list[tuple[Input, slice]]:
@@ -155,8 +157,8 @@ class TableEmbedding(Layer):
         return self.dim if part.bins else part.width
 
 
-def _looked_up(table: Array, index: Array) -> Array:
-    """Rows by index (N, 1), or the sums of rows by (N, L), without those of index 0."""
+def _embed_categories(table: Array, index: Array) -> Array:
+    """Look up embeddings for indices (N, 1), or sum them over lists (N, L), ignoring the padding index 0."""
     rows = embed(table, index.reshape(-1)).reshape(*index.shape, table.shape[1])
     if index.shape[1] == 1:
         return np.asarray(rows[:, 0])
@@ -165,7 +167,7 @@ def _looked_up(table: Array, index: Array) -> Array:
 
 
 def part_key(part: Input) -> str:
-    """The part's name among the parameters, in which a slash has a meaning of its own."""
+    """Return a column's name for use in parameter paths, with "/" escaped."""
     return part.name.replace("/", "%2F")
 
 

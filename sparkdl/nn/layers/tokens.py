@@ -1,4 +1,4 @@
-"""Samples of a table as sequences of vectors: a token for each column, or one for each entry of a list."""
+"""Layers that turn tabular rows into token sequences, with one token per column or per list item."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
+from sparkdl.fields import check_positive
 from sparkdl.inputs import Input, Inputs
-from sparkdl.nn.cost import Cost, sums_of_products
+from sparkdl.nn.cost import Cost, dot_product_cost
 from sparkdl.nn.gradients import add
 from sparkdl.nn.initializers import RandomNormal, Zeros
-from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, priced
-from sparkdl.nn.layers._window import positive
+from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.layers.tabular import TableEmbedding
 from sparkdl.ops.embedding import embed, embed_grad
 
@@ -31,13 +31,17 @@ class _Cache(NamedTuple):
 
 @dataclass(frozen=True)
 class FeatureTokens(Layer):
-    """Turns each of the J named parts of a sample into a vector: x (N, S) -> y (N, J, dim).
+    """Embeds each of the J columns of a tabular row as one token (Gorishniy et al. 2021, arXiv:2106.11959).
 
-    Categories and numbers among bins become what they are in `TableEmbedding`. Any other part, x_j with s entries,
-    becomes x_j W_j + b_j; W (S', dim) holds the W_j (s, dim) of all such parts one below the other, b (J', dim) their
-    b_j. `init` draws all parameters, in place of what each kind has. x has no gradient.
+    Categorical and binned numeric columns are embedded as in `TableEmbedding`. Any other column x_j becomes `x_j W_j +
+    b_j`. The input gets no gradient.
 
-    Source: Gorishniy et al. 2021 (arXiv:2106.11959). With dim = 1 and summed over J it is a linear model.
+    Shapes: input (N, S); output (N, J, dim).
+
+    Args:
+        inputs: The feature columns, in the order in which they appear in a row.
+        dim: Embedding size.
+        init: Initializer for all parameters. None uses a default for each column type.
     """
 
     inputs: Sequence[Input]
@@ -46,7 +50,7 @@ class FeatureTokens(Layer):
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "inputs", tuple(self.inputs))
-        positive("FeatureTokens", "dim", self.dim)
+        check_positive("FeatureTokens", "dim", self.dim)
         if not self.inputs:
             raise InvalidValueError("FeatureTokens needs at least one input.")
 
@@ -72,7 +76,7 @@ class FeatureTokens(Layer):
         tokens, embedded, values = list[Array](), None, None
         if self._embedding is not None:
             y, embedded = self._embedding.forward(p, x[:, inner], ctx)
-            tokens.append(y.reshape(len(x), int(self._kinds.sum()), self.dim))
+            tokens.append(y.reshape(len(x), int(self._is_embedded.sum()), self.dim))
         if len(others):
             W, b = p["values"]["W"], p["values"]["b"]
             values = x[:, others].astype(W.dtype)
@@ -80,15 +84,15 @@ class FeatureTokens(Layer):
         if len(tokens) == 1:
             return tokens[0], _Cache(embedded, values)
         y = np.empty((len(x), *self.out_shape(x.shape[1:])), tokens[0].dtype)
-        y[:, self._kinds], y[:, ~self._kinds] = tokens
+        y[:, self._is_embedded], y[:, ~self._is_embedded] = tokens
         return y, _Cache(embedded, values)
 
     def backward(self, p: Params, cache: _Cache, dy: Array, g: Grads, ctx: Ctx) -> Array:
         if self._embedding is not None:
-            rows = dy[:, self._kinds].reshape(len(dy), int(self._kinds.sum()) * self.dim)
+            rows = dy[:, self._is_embedded].reshape(len(dy), int(self._is_embedded.sum()) * self.dim)
             self._embedding.backward(p, cache.embedded, rows, g, replace(ctx, dx=False))
         if cache.values is not None:
-            dtokens, columns = dy[:, ~self._kinds], len(self._columns[1])
+            dtokens, columns = dy[:, ~self._is_embedded], len(self._columns[1])
             owners = np.searchsorted(self._starts, np.arange(columns), side="right") - 1
             add(g["values"]["W"], np.einsum("ns,nsd->sd", cache.values, dtokens[:, owners]))
             add(g["values"]["b"], dtokens.sum(axis=0))
@@ -101,39 +105,45 @@ class FeatureTokens(Layer):
     def cost(self, in_shape: Shape) -> Cost:
         tokens = math.prod(self.out_shape(in_shape))
         others = len(self._columns[1])
-        work = sums_of_products(self.dim, others, bias=True) if others else Cost()
-        return priced(self, in_shape, work.beside(Cost(work=2 * tokens, depth=1)))
+        work = dot_product_cost(self.dim, others, bias=True) if others else Cost()
+        return add_memory_cost(self, in_shape, work.beside(Cost(work=2 * tokens, depth=1)))
 
     @cached_property
-    def _kinds(self) -> Array:
-        """Which parts the inner `TableEmbedding` takes, (J,)."""
+    def _is_embedded(self) -> Array:
+        """Mask (J,) of the columns that the inner `TableEmbedding` handles."""
         return np.array([bool(part.size or part.bins) for part in self.inputs])
 
     @cached_property
     def _embedding(self) -> TableEmbedding | None:
-        parts = [replace(part, dim=0) for part, inner in zip(self.inputs, self._kinds, strict=True) if inner]
+        parts = [replace(part, dim=0) for part, inner in zip(self.inputs, self._is_embedded, strict=True) if inner]
         return TableEmbedding(parts, self.dim) if parts else None
 
     @cached_property
     def _columns(self) -> tuple[Array, Array]:
-        """The columns of x that the inner layer takes, and the others."""
-        inner = np.repeat(self._kinds, [part.width for part in self.inputs])
+        """The positions in a row of the embedded columns, and those of the linearly projected columns."""
+        inner = np.repeat(self._is_embedded, [part.width for part in self.inputs])
         return np.flatnonzero(inner), np.flatnonzero(~inner)
 
     @cached_property
     def _starts(self) -> Array:
-        """Where each of the other parts begins among their columns."""
-        widths = [part.width for part, inner in zip(self.inputs, self._kinds, strict=True) if not inner]
+        """The first row in `values/W` of each linearly projected column."""
+        widths = [part.width for part, inner in zip(self.inputs, self._is_embedded, strict=True) if not inner]
         return np.cumsum([0, *widths], dtype=np.intp)[:-1]
 
 
 @dataclass(frozen=True)
 class ListTokens(Layer):
-    """Turns each entry of a list, one part of a sample, into a vector: x (N, width) -> y (N, L, dim).
+    """Embeds each of the L items of a list column as one token.
 
-    `part` is a list of L categories, of which index i becomes row i of E (size, dim), or one of L steps of s numbers,
-    each multiplied by W (s, dim). What is missing, index 0 or a step of zeros, becomes zeros, which recurrent and
-    attention layers with mask_value = 0 skip. x has no gradient.
+    Categories are looked up in E (size, dim), and numeric steps are multiplied by W (s, dim). Padding (index 0 or an
+    all-zero step) gives a zero token, which layers with `mask_value=0` skip. The input gets no gradient.
+
+    Shapes: input (N, part.width); output (N, L, dim).
+
+    Args:
+        part: The list column, of shape (L,) for categories or (L, s) for numeric steps.
+        dim: Embedding size.
+        init: Initializer for the weights.
     """
 
     part: Input
@@ -141,7 +151,7 @@ class ListTokens(Layer):
     init: Initializer = RandomNormal(0.3)
 
     def __post_init__(self) -> None:
-        positive("ListTokens", "dim", self.dim)
+        check_positive("ListTokens", "dim", self.dim)
         if len(self.part.shape) != (1 if self.part.size else 2):
             raise InvalidValueError(f"ListTokens takes lists of categories (L,), or of steps (L, s); got {self.part}.")
 
@@ -169,8 +179,8 @@ class ListTokens(Layer):
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
         rows = dy.reshape(len(cache), self.dim)
         if self.part.size:
-            there = np.flatnonzero(cache)
-            embed_grad(g["E"][...], cache[there], rows[there])
+            present = np.flatnonzero(cache)
+            embed_grad(g["E"][...], cache[present], rows[present])
         else:
             add(g["W"], cache.T @ rows)
         return np.zeros((len(dy), self.part.width), dy.dtype) if ctx.dx else dy
@@ -180,5 +190,5 @@ class ListTokens(Layer):
 
     def cost(self, in_shape: Shape) -> Cost:
         tokens = math.prod(self.out_shape(in_shape))
-        work = Cost() if self.part.size else sums_of_products(tokens, self.part.shape[1], bias=False)
-        return priced(self, in_shape, work)
+        work = Cost() if self.part.size else dot_product_cost(tokens, self.part.shape[1], bias=False)
+        return add_memory_cost(self, in_shape, work)

@@ -9,10 +9,11 @@ from typing import Any
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
+from sparkdl.fields import check_positive
 from sparkdl.nn.containers.sequential import Child, Container, Sequential, run_backward, run_forward
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params
-from sparkdl.nn.layers._window import check_sequence, counted, marked, positive
+from sparkdl.nn.layers._window import check_sequence, counted, marked
 from sparkdl.nn.layers.activation import GELU
 from sparkdl.nn.layers.attention import MultiHeadAttention
 from sparkdl.nn.layers.dense import Dense
@@ -26,14 +27,22 @@ STAGES = (("norm1", "attention", "dropout1"), ("norm2", "mlp", "dropout2"))
 
 @dataclass(frozen=True)
 class TransformerBlock(Container):
-    """Attention and a two-layer perceptron of `hidden` units, each with a sum around it: x, y (N, T, D).
+    """Transformer encoder block: self-attention and a two-layer MLP, each with a residual connection.
 
-        a = x + attention(norm1(x)),   y = a + mlp(norm2(a))        with `pre_norm` (Xiong et al. 2020)
-        a = norm1(x + attention(x)),   y = norm2(a + mlp(a))        without (Vaswani et al. 2017)
+    Pre-norm (Xiong et al. 2020) computes `a = x + attention(norm1(x))` and `y = a + mlp(norm2(a))`.
+    Post-norm (Vaswani et al. 2017) computes `a = norm1(x + attention(x))` and `y = norm2(a + mlp(a))`.
 
-    `hidden` is 4 D if None; `activation` stands between the two layers of the perceptron. `dropout` acts on what
-    attention and perceptron add. `causal` and `mask_value` are those of `MultiHeadAttention`; a step that does not
-    count leaves the block as it came.
+    Shapes: input and output (N, T, D).
+
+    Args:
+        heads: Number of attention heads. It must divide D.
+        hidden: Hidden width of the MLP. Defaults to 4 D.
+        dropout: Dropout rate on the outputs of the attention and the MLP.
+        pre_norm: Whether LayerNorm comes before each sublayer instead of after the residual sum.
+        causal: Whether step t attends only to steps 0 to t.
+        mask_value: Steps whose features all equal this value are padding. They are ignored and stay padding in the
+            output. None disables masking.
+        activation: The MLP's activation layer.
     """
 
     heads: int
@@ -45,9 +54,9 @@ class TransformerBlock(Container):
     activation: Layer = GELU()
 
     def __post_init__(self) -> None:
-        positive("TransformerBlock", "heads", self.heads)
+        check_positive("TransformerBlock", "heads", self.heads)
         if self.hidden is not None:
-            positive("TransformerBlock", "hidden", self.hidden)
+            check_positive("TransformerBlock", "hidden", self.hidden)
         Dropout(self.dropout)  # checks the rate
         if not isinstance(self.activation, Layer):
             raise InvalidValueError(
@@ -57,7 +66,7 @@ class TransformerBlock(Container):
     def children(self, in_shape: Shape) -> Iterator[Child]:
         check_sequence("TransformerBlock", in_shape)
         for name, layer in self.parts(in_shape[1]).items():
-            if layer != Dropout(0):  # which does nothing, and has nothing to tell
+            if layer != Dropout(0):  # keeps no-op layers out of summaries
                 yield Child(name, layer, in_shape)
 
     def out_shape(self, in_shape: Shape) -> Shape:
@@ -75,12 +84,12 @@ class TransformerBlock(Container):
     def forward_parts(
         self, parts: Mapping[str, Any], p: Params, x: Array, ctx: Ctx
     ) -> tuple[Array, tuple[Array | None, dict[str, Any]]]:
-        """`forward` with these layers in place of its own `parts`."""
+        """Run the forward pass with the sublayers `parts`, such as tensor-parallel shards."""
         caches, keep = dict[str, Any](), counted(x, self.mask_value)
 
         def run(name: str, x: Array) -> Array:
             y: Array
-            if name == "attention":  # normalised, a step no longer shows that it does not count
+            if name == "attention":  # pass the mask explicitly, since LayerNorm changes the padding value
                 with ctx.child(name).span("forward"):
                     y, caches[name] = parts[name].attend(p[name], x, keep, ctx)
             else:
@@ -103,7 +112,7 @@ class TransformerBlock(Container):
         g: Grads,
         ctx: Ctx,
     ) -> Array:
-        """`backward` of `forward_parts`."""
+        """Run the backward pass with the sublayers that were passed to `forward_parts`."""
         keep, caches = cache
 
         def back(name: str, dy: Array) -> Array:
@@ -123,7 +132,7 @@ class TransformerBlock(Container):
         return Cost(work=2 * n, depth=2, moved=6 * n)  # two sums
 
     def parts(self, width: int) -> dict[str, Any]:
-        """The layers of the block for steps of this width, by name."""
+        """Build the block's sublayers for the model dimension `width`, by name."""
         hidden = 4 * width if self.hidden is None else self.hidden
         return {
             "norm1": LayerNorm(),

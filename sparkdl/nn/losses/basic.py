@@ -1,4 +1,4 @@
-"""Losses: sums over a batch and their gradient, to be divided by the summed weight only after a reduction."""
+"""The Loss base class, and the standard classification and regression losses."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing_extensions import Self
 from sparkdl._typing import Array, Label, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layer import check_complete
-from sparkdl.nn.losses.class_weights import BALANCED, ClassWeights, check_weights, weigh_classes
+from sparkdl.nn.losses.class_weights import BALANCED, ClassWeights, check_weights, resolve_class_weights
 from sparkdl.ops.activation import sigmoid
 from sparkdl.ops.softmax import cross_entropy, softmax
 
@@ -34,12 +34,16 @@ __all__ = [
 
 
 class Loss(ABC):
-    """What training minimises: loss_sum / weight_sum. Subclasses are frozen dataclasses and are final.
+    """Base class for losses. Subclass it as a frozen dataclass.
 
-    `target` says what y holds: class indices 0..K-1, or values. `from_logits` tells that the loss applies its own
-    link, so that the net must not end in a softmax or sigmoid. Where predictions are not to be held against y entry by
-    entry, `comparable` is False, and no metric goes with the loss. `of_errors` tells that it is a function of z - y and
-    that predictions are z itself. A figure of the loss is `unit` times loss_sum / weight_sum (see `Standardized`).
+    A loss returns sums over the batch. Training adds them up over all workers and minimizes `loss_sum / weight_sum`.
+
+    Attributes:
+        target: "classes" if targets are class indices, or "values" if they are real numbers. Subclasses must set it.
+        from_logits: Whether the loss applies a softmax or sigmoid itself, so that the network must output logits.
+        comparable: Whether predictions can be compared with the targets. If False, no metrics are available.
+        of_errors: Whether the loss depends only on `z - y` and predicts z, which allows standardizing the targets.
+        unit: Factor that converts the mean loss to the data's units for reporting. See `Standardized`.
     """
 
     target: ClassVar[Literal["classes", "values"]]
@@ -48,54 +52,74 @@ class Loss(ABC):
     of_errors: ClassVar[bool] = False
     unit: float = 1.0
 
-    if not TYPE_CHECKING:  # which knows the arguments from the subclass
+    if not TYPE_CHECKING:  # type checkers should use the subclass's constructor signature
 
         def __new__(cls, *_: Any, **__: Any) -> Self:
-            """Errors: TypeError naming what a class of one's own still lacks."""
+            """Raise TypeError listing any required methods or attributes that the subclass has not defined."""
             check_complete(cls, Loss, ("target",))
             return super().__new__(cls)
 
     @abstractmethod
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
-        """z (N, ...) outputs, y targets, w (N,) sample weights or None for ones -> (loss_sum, weight_sum, dz).
+        """Compute the summed loss of a batch and its gradient.
 
-        The sums are float64; dz (N, ...) is the gradient of loss_sum, in z's dtype. No rows: (0, 0, empty).
+        Args:
+            z: Network outputs of shape (N, ...).
+            y: Targets.
+            w: Sample weights of shape (N,), or None for equal weights.
+
+        Returns:
+            `(loss_sum, weight_sum, dz)`, where dz is the gradient of loss_sum in z's shape and dtype. Both sums are 0
+                for an empty batch.
         """
 
     @abstractmethod
     def link(self, z: Array) -> Array:
-        """Outputs z (N, ...) -> predictions: probabilities for classes, values otherwise."""
+        """Convert network outputs to predictions: class probabilities or regression values."""
 
     def predicted(self, out_shape: Shape) -> Shape:
-        """Shape of one prediction, for a net's `out_shape`."""
+        """Return the shape of one prediction, given the shape of one network output."""
         return out_shape
 
     @abstractmethod
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
-        """Raise ValueError where a net's `out_shape`, the number of classes or one target's shape do not fit."""
+        """Raise ValueError if the network's output shape does not suit the number of classes or the target shape."""
 
     def for_classes(self, classes: Sequence[Label], counts: Sequence[int] | None = None) -> Loss:
-        """The loss for these labels, in the order of their indices, and the rows that each has, if known.
+        """Return the loss with label-dependent options, such as class weights, resolved for a dataset.
 
-        A loss whose options name labels resolves them here. Errors: ValueError where they are not those of the data.
+        Args:
+            classes: The labels in index order.
+            counts: Number of training rows per class, if known.
+
+        Raises:
+            ValueError: If an option names a label that is not in `classes`.
         """
         return self
 
 
 @dataclass(frozen=True)
 class SoftmaxCrossEntropy(Loss):
-    """Cross-entropy of softmax(z) against classes. z (N, K) logits, y (N,) integers in 0..K-1.
+    """Cross-entropy for multi-class classification from logits, like PyTorch's CrossEntropyLoss.
 
-        loss_n   = w_n [(1 - e) c_y (-log p_y) + e / K sum_k c_k (-log p_k)],   p = softmax(z_n)
-        weight_n = w_n c_y
+    With `p = softmax(z)`, sample weights w, class weights c and label smoothing e::
 
-    with class weights c and e = `label_smoothing`. A row whose label is `ignore_index` counts as absent, and `fit`
-    leaves it out of the data. This is PyTorch's definition, smoothing with class weights included: the uniform part is
-    weighted by each class's own weight, and the divisor by the label's.
+        loss_n = w_n * ((1 - e) * c_y * -log(p_y) + e / K * sum_k c_k * -log(p_k))
+        weight_n = w_n * c_y
 
-    `class_weights`, ones by default, are in the order of the classes, or name the labels as they stand in the data:
-    {"spam": 5.0, "ham": 1.0}; where there are no labels, the indices. "balanced" gives each class the same weight in
-    all, c_k = n / (K n_k) for n_k of n rows. `for_classes` makes numbers of both, as `fit` does.
+    Shapes: logits (N, K); targets (N,), integers in [0, K).
+
+    Args:
+        ignore_index: A label whose rows are ignored. `fit` drops them from the data.
+        class_weights: A list in class order, a dict by label such as {"spam": 5.0, "ham": 1.0}, or "balanced" for `c_k
+            = n / (K * n_k)`, where class k has n_k of the n rows.
+        label_smoothing: Weight in [0, 1] of the uniform distribution that is mixed into the targets.
+
+    Example:
+        >>> import numpy as np
+        >>> loss_sum, weight_sum, dz = SoftmaxCrossEntropy()(np.zeros((1, 2)), np.array([1]), None)
+        >>> round(loss_sum / weight_sum, 4), dz.tolist()
+        (0.6931, [[0.5, -0.5]])
     """
 
     target = "classes"
@@ -108,8 +132,7 @@ class SoftmaxCrossEntropy(Loss):
     def __post_init__(self) -> None:
         if not 0 <= self.label_smoothing <= 1:
             raise InvalidValueError(
-                f"SoftmaxCrossEntropy(label_smoothing={self.label_smoothing}): the share of the uniform distribution "
-                f"must lie in [0, 1]."
+                f"SoftmaxCrossEntropy(label_smoothing={self.label_smoothing}): label_smoothing must lie in [0, 1]."
             )
         object.__setattr__(self, "class_weights", check_weights("SoftmaxCrossEntropy", self.class_weights))
 
@@ -135,17 +158,17 @@ class SoftmaxCrossEntropy(Loss):
             )
 
     def for_classes(self, classes: Sequence[Label], counts: Sequence[int] | None = None) -> Loss:
-        loss = replace(self, ignore_index=None)  # a label; rows that have it are not among the data
+        loss = replace(self, ignore_index=None)  # rows with that label have already been dropped
         if self.class_weights is None:
             return loss
-        weights = weigh_classes("SoftmaxCrossEntropy", self.class_weights, classes, counts)
+        weights = resolve_class_weights("SoftmaxCrossEntropy", self.class_weights, classes, counts)
         return replace(loss, class_weights=weights)
 
     def costs(self, classes: int) -> Array:
-        """The weight c_k of each of so many classes (K,)."""
+        """Return the class weights as an array of length `classes`."""
         if self.class_weights is None:
             return np.ones(classes)
-        return np.array(weigh_classes("SoftmaxCrossEntropy", self.class_weights, range(classes), None))
+        return np.array(resolve_class_weights("SoftmaxCrossEntropy", self.class_weights, range(classes), None))
 
     def _sums(self, z: Array, y: Array, w: Array) -> tuple[float, float, Array]:
         # Both parts are one cross-entropy against q_nk = w_n [(1 - e) c_y 1(k = y) + e / K c_k].
@@ -157,16 +180,16 @@ class SoftmaxCrossEntropy(Loss):
 
 
 class ElementwiseLoss(Loss):
-    """A loss that is a sum over the entries of z and y, of the same shape (N, ...); y (N,) serves for z (N, 1).
+    """Base class for losses that are averaged over all elements, like PyTorch's `reduction="mean"`.
 
-    weight_sum counts entries: the mean over rows of K outputs is the mean over all N K entries, as PyTorch has it.
+    Outputs and targets have the same shape (N, ...). Targets of shape (N,) also match outputs (N, 1).
     """
 
     target = "values"
 
     @abstractmethod
     def terms(self, z: Array, y: Array) -> tuple[Array, Array]:
-        """Each entry's loss, and its derivative by z. All of one shape and dtype."""
+        """Return the loss of each element and its derivative with respect to z."""
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         self.check(z.shape[1:], target_shape=y.shape[1:])
@@ -183,17 +206,19 @@ class ElementwiseLoss(Loss):
             return
         end = f" End it in Dense({math.prod(target_shape)})." if len(target_shape) < 2 else ""
         raise InvalidValueError(
-            f"{type(self).__name__} compares outputs and targets entry by entry; the net gives {tuple(out_shape)} a "
+            f"{type(self).__name__} needs outputs and targets of equal shape; the net gives {tuple(out_shape)} per "
             f"row, the target has {tuple(target_shape)}.{end}"
         )
 
 
 @dataclass(frozen=True)
 class BinaryCrossEntropy(ElementwiseLoss):
-    """Cross-entropy of p = sigmoid(z) against y in [0, 1]: -y log p - (1 - y) log(1 - p). z (N, K) logits, K labels.
+    """Binary or multi-label cross-entropy from logits, like PyTorch's BCEWithLogitsLoss.
 
-    Computed from the logits as max(z, 0) - z y + log(1 + e^-|z|), exact where p rounds to 0 or 1. y (N, K), or (N,)
-    for K = 1; a target outside [0, 1] raises.
+    With `p = sigmoid(z)`, the loss is `-y * log(p) - (1 - y) * log(1 - p)`. It is computed in the stable form `max(z,
+    0) - z * y + log(1 + exp(-|z|))`.
+
+    Shapes: logits (N, K); targets (N, K) with values in [0, 1], or (N,) if K = 1.
     """
 
     from_logits = True
@@ -202,7 +227,7 @@ class BinaryCrossEntropy(ElementwiseLoss):
         bad = np.flatnonzero(~((y >= 0) & (y <= 1)))  # also finds NaN
         if bad.size:
             raise InvalidValueError(
-                f"BinaryCrossEntropy takes targets in [0, 1]; got {y.flat[bad[0]]}, and {bad.size} such in the batch. "
+                f"BinaryCrossEntropy takes targets in [0, 1]; got {y.flat[bad[0]]} ({bad.size} invalid in the batch). "
                 f"For more than two classes use SoftmaxCrossEntropy."
             )
         return np.maximum(z, 0) - z * y + np.log1p(np.exp(-np.abs(z))), sigmoid(z) - y
@@ -213,7 +238,10 @@ class BinaryCrossEntropy(ElementwiseLoss):
 
 @dataclass(frozen=True)
 class MSE(ElementwiseLoss):
-    """Squared error (z - y)^2; no factor 1/2. z, y (N, ...)."""
+    """Mean squared error, `(z - y)^2` averaged over all elements.
+
+    Shapes: outputs and targets (N, ...). Targets (N,) also match outputs (N, 1).
+    """
 
     of_errors = True
 
@@ -227,7 +255,10 @@ class MSE(ElementwiseLoss):
 
 @dataclass(frozen=True)
 class MAE(ElementwiseLoss):
-    """Absolute error |z - y|; its derivative at 0 is 0. z, y (N, ...)."""
+    """Mean absolute error (L1 loss), `|z - y|` averaged over all elements. The gradient at 0 is 0.
+
+    Shapes: outputs and targets (N, ...). Targets (N,) also match outputs (N, 1).
+    """
 
     of_errors = True
 
@@ -241,7 +272,15 @@ class MAE(ElementwiseLoss):
 
 @dataclass(frozen=True)
 class Huber(ElementwiseLoss):
-    """r^2 / 2 for |r| <= delta, delta (|r| - delta / 2) beyond; r = z - y (Huber 1964). z, y (N, ...)."""
+    """Huber loss, which is less sensitive to outliers than MSE (Huber 1964).
+
+    For `r = z - y`, it is `r^2 / 2` if `|r| <= delta` and `delta * (|r| - delta / 2)` otherwise.
+
+    Shapes: outputs and targets (N, ...). Targets (N,) also match outputs (N, 1).
+
+    Args:
+        delta: Error at which the loss changes from quadratic to linear.
+    """
 
     of_errors = True
 
@@ -261,7 +300,7 @@ class Huber(ElementwiseLoss):
 
 
 def weighted_sums(loss: Array, dz: Array, w: Array | None) -> tuple[float, float, Array]:
-    """What an `ElementwiseLoss` returns, from each entry's loss and derivative (N, ...) and weights w (N,) or None."""
+    """Apply sample weights to element-wise losses and gradients. Return (loss_sum, weight_sum, dz)."""
     entries = math.prod(loss.shape[1:])
     if w is None:
         return float(loss.sum(dtype=np.float64)), float(loss.size), dz
@@ -271,7 +310,7 @@ def weighted_sums(loss: Array, dz: Array, w: Array | None) -> tuple[float, float
 
 
 def row_weights(w: Array | None, rows: int) -> Array:
-    """Sample weights (N,) in float64; ones for None."""
+    """Return the sample weights as a float64 array of length `rows`, or ones if `w` is None."""
     if w is None:
         return np.ones(rows)
     if w.shape != (rows,):
@@ -280,7 +319,7 @@ def row_weights(w: Array | None, rows: int) -> Array:
 
 
 def check_classes(loss: str, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
-    """Raise ValueError unless outputs are scores of K classes, as many as there are, and targets are class indices."""
+    """Raise ValueError unless the output has one score per class and each target is a single class index."""
     expected = "K >= 2" if classes is None else f"K = {classes}, the number of classes"
     if len(out_shape) != 1 or out_shape[0] < 2 or (classes is not None and out_shape[0] != classes):
         first = "Flatten first, or pool, and end" if len(out_shape) > 1 else "End"
@@ -296,7 +335,7 @@ def check_classes(loss: str, out_shape: Shape, classes: int | None = None, targe
 
 
 def kept_labels(loss: str, y: Array, rows: int, classes: int, ignore_index: int | None = None) -> Array:
-    """Mask (N,) of the rows that count. Raises ValueError where a label is neither a class nor `ignore_index`."""
+    """Return a mask of the rows not labeled `ignore_index`. Raise ValueError for an out-of-range label."""
     if y.shape != (rows,) or not np.issubdtype(y.dtype, np.integer):
         raise InvalidValueError(f"{loss} needs integer labels y ({rows},); got {y.dtype} of shape {y.shape}.")
     kept = np.ones(rows, bool) if ignore_index is None else y != ignore_index

@@ -1,4 +1,4 @@
-"""Weights of classes: in the order of their indices, by the labels that stand in the data, or balanced."""
+"""Validate and resolve class weights given as a list, as a dict by label, or as "balanced"."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, Literal
 from sparkdl._typing import Label
 from sparkdl.errors import InvalidValueError
 
-__all__ = ["BALANCED", "ClassWeights", "Label", "check_weights", "weigh_classes"]
+__all__ = ["BALANCED", "ClassWeights", "Label", "check_weights", "resolve_class_weights"]
 
 ClassWeights = Sequence[float] | Mapping[Any, float] | Sequence[tuple[Label, float]] | Literal["balanced"]
 
@@ -17,61 +17,67 @@ BALANCED = "balanced"
 
 
 def check_weights(loss: str, given: Any) -> Any:
-    """Class weights as a loss keeps them: "balanced", a tuple of numbers, or one of pairs (label, weight).
+    """Normalize class weights to "balanced", a tuple of numbers, or a tuple of (label, weight) pairs.
 
-    Errors: ValueError for weights that are not finite numbers of at least 0, and for what holds none.
+    Raises:
+        ValueError: If the weights are empty, negative or not finite.
     """
     if given is None or (isinstance(given, str) and given == BALANCED):
         return given
-    kept: tuple[Any, ...] = ()
+    weights: tuple[Any, ...] = ()
     try:
         if isinstance(given, Mapping):
-            kept = tuple((label, float(c)) for label, c in given.items())
+            weights = tuple((label, float(c)) for label, c in given.items())
         elif any(isinstance(item, Sequence) for item in given):
-            kept = tuple((label, float(c)) for label, c in given)
+            weights = tuple((label, float(c)) for label, c in given)
         else:
-            kept = tuple(float(c) for c in given)
+            weights = tuple(float(c) for c in given)
     except (TypeError, ValueError):
-        kept = ()
-    if not kept or not all(0 <= (item[1] if isinstance(item, tuple) else item) < math.inf for item in kept):
+        weights = ()
+    if not weights or not all(0 <= (item[1] if isinstance(item, tuple) else item) < math.inf for item in weights):
         raise InvalidValueError(
             f"{loss}(class_weights={given!r}): must be finite and at least 0, one for each class, or for each label "
             f'such as {{"spam": 5.0, "ham": 1.0}}, or "balanced".'
         )
-    return kept
+    return weights
 
 
-def weigh_classes(loss: str, kept: Any, classes: Sequence[Any], counts: Sequence[int] | None) -> tuple[float, ...]:
-    """The weight of each class from what `check_weights` gave. `counts` are the rows that each class has.
+def resolve_class_weights(
+    loss: str, weights: Any, classes: Sequence[Any], counts: Sequence[int] | None
+) -> tuple[float, ...]:
+    """Resolve the result of `check_weights` to one weight per class. "balanced" needs the row `counts`.
 
-    Errors: ValueError, naming them, for labels that are no classes and for classes without a weight.
+    Raises:
+        ValueError: If a label is unknown or repeated, or a class has no weight.
     """
-    if kept == BALANCED:
+    if weights == BALANCED:
         if counts is None:
             raise InvalidValueError(
-                f'{loss}(class_weights="balanced") needs to know how many rows each class has, and nobody has counted '
-                f"them. Give the weights of the labels, as {{label: weight}}."
+                f'{loss}(class_weights="balanced") needs the number of rows per class, which is not available. '
+                f"Pass explicit weights as {{label: weight}}."
             )
         present = sum(n > 0 for n in counts)
         return tuple(sum(counts) / (present * n) if n else 0.0 for n in counts)
-    if not isinstance(kept[0], tuple):
-        return tuple(kept)
-    found: dict[Any, float] = {}
-    for given, weight in kept:
-        label = _as_type_of(classes[0], given)
+    if not isinstance(weights[0], tuple):
+        return tuple(weights)
+    by_label: dict[Any, float] = {}
+    for given, weight in weights:
+        label = _parse_label(classes[0], given)
         if label not in classes:
-            raise InvalidValueError(f"{loss} weighs the label {given!r}, which is none of the classes {_few(classes)}.")
-        if label in found:
-            raise InvalidValueError(f"{loss} weighs the label {label!r} twice.")
-        found[label] = weight
-    missing = [label for label in classes if label not in found]
+            raise InvalidValueError(
+                f"{loss} has a weight for {given!r}, which is not one of the classes {_format_labels(classes)}."
+            )
+        if label in by_label:
+            raise InvalidValueError(f"{loss} has two weights for the label {label!r}.")
+        by_label[label] = weight
+    missing = [label for label in classes if label not in by_label]
     if missing:
-        raise InvalidValueError(f"{loss} needs a weight for each class; it has none for {_few(missing)}.")
-    return tuple(found[label] for label in classes)
+        raise InvalidValueError(f"{loss} needs a weight for each class; it has none for {_format_labels(missing)}.")
+    return tuple(by_label[label] for label in classes)
 
 
-def _as_type_of(example: Any, label: Any) -> Any:
-    """The label, or the number or truth value that its text stands for where classes are such: TOML's keys are text."""
+def _parse_label(example: Any, label: Any) -> Any:
+    """Parse a string label as a number or boolean if `example` is one, because TOML keys are always strings."""
     if not isinstance(label, str) or isinstance(example, str):
         return label
     if isinstance(example, bool):
@@ -84,6 +90,6 @@ def _as_type_of(example: Any, label: Any) -> Any:
     return label
 
 
-def _few(labels: Sequence[Any], most: int = 5) -> str:
-    shown = ", ".join(repr(label) for label in labels[:most])
-    return shown if len(labels) <= most else f"{shown}, ... ({len(labels)} in all)"
+def _format_labels(labels: Sequence[Any], limit: int = 5) -> str:
+    shown = ", ".join(repr(label) for label in labels[:limit])
+    return shown if len(labels) <= limit else f"{shown}, ... ({len(labels)} in all)"

@@ -1,4 +1,4 @@
-"""Losses made of others, for nets with several outputs: a `Graph` joins them in one row."""
+"""Composite losses for a `Graph` with several outputs."""
 
 from __future__ import annotations
 
@@ -12,18 +12,21 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.losses.basic import MSE, ElementwiseLoss, Loss, row_weights
-from sparkdl.nn.losses.margin import check_unread
+from sparkdl.nn.losses.margin import check_placeholder_target
 
 __all__ = ["Joint", "Reconstruction"]
 
 
 @dataclass(frozen=True)
 class Reconstruction(Loss):
-    """The loss of an auto-encoder: what the net makes of its input is compared with that input.
+    """Autoencoder loss that compares a network's reconstruction with its input.
 
-    z (N, 2 S) holds the reconstruction and the input, one after the other: the outputs ("decoded", "input") of a
-    `Graph`. `loss` compares them entry by entry, MSE or, for values in [0, 1], BinaryCrossEntropy, whose logits the
-    reconstruction is then. y (N,), any numbers, is not read. Predictions are z, the reconstruction linked.
+    Use a `Graph` whose two outputs are the reconstruction and "input". Predictions contain both.
+
+    Shapes: outputs (N, 2 S). Targets (N,) are required but ignored.
+
+    Args:
+        loss: An element-wise loss: MSE, or BinaryCrossEntropy on logits for inputs in [0, 1].
     """
 
     target = "values"
@@ -33,16 +36,14 @@ class Reconstruction(Loss):
 
     def __post_init__(self) -> None:
         if not isinstance(self.loss, ElementwiseLoss):
-            raise InvalidValueError(
-                f"Reconstruction(loss={self.loss!r}) compares entry by entry; take MSE() or its like."
-            )
+            raise InvalidValueError(f"Reconstruction(loss={self.loss!r}) needs an element-wise loss, such as MSE().")
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         self.check(z.shape[1:], target_shape=y.shape[1:])
         if len(y) != len(z):
             raise InvalidValueError(f"Reconstruction needs a y of {len(z)} rows; got {len(y)}.")
         half = z.shape[1] // 2
-        # The input is a constant here, though a part of z: no gradient goes to where it comes from.
+        # The second half of z serves as the target, so it gets no gradient.
         loss, weight, dz = self.loss(z[:, :half], z[:, half:], w)
         return loss, weight, np.concatenate([dz, np.zeros_like(dz)], axis=1)
 
@@ -56,19 +57,23 @@ class Reconstruction(Loss):
                 f"Reconstruction needs outputs of shape (2 S,): the reconstruction and the input; the net gives "
                 f"{tuple(out_shape)}. Make it a Graph with both as outputs."
             )
-        check_unread("Reconstruction", target_shape)
+        check_placeholder_target("Reconstruction", target_shape)
 
 
 @dataclass(frozen=True)
 class Joint(Loss):
-    """A weighted sum of losses, one for each output of a `Graph`.
+    """Multi-task loss: a weighted sum of one loss per output of a `Graph`.
 
-        loss_n = sum_i weights_i loss_i(z_i, y_i)_n / k_i
+    `loss_n = sum_i weights_i * loss_i(z_i, y_i)_n / k_i`, where k_i is the output size for an element-wise loss and 1
+    otherwise. The sum is averaged over rows, regardless of any class weights or ignored labels in the parts.
 
-    z (N, S) holds the outputs one after the other, the i-th of shape `shapes[i]`; y (N, S') the targets alike: of a
-    loss of classes, or of one that reads none, one column, of other losses of values one for each entry. k_i is the
-    number of entries where a loss counts entries, else 1, so that with `weights` of 1 the whole is the sum of the
-    means; a row that a part ignores, or weighs by its class, counts as one row all the same.
+    Shapes: outputs (N, S) and targets (N, S') are flattened and concatenated in order. A regression loss takes one
+    target column per output element; any other loss takes one column.
+
+    Args:
+        losses: One loss per output.
+        shapes: The shape of each output.
+        weights: The weight of each loss. Defaults to 1.
     """
 
     target = "values"
@@ -99,47 +104,51 @@ class Joint(Loss):
         if len(y) != len(z):
             raise InvalidValueError(f"Joint needs one row of targets for each row; got {len(y)} for {len(z)}.")
         total, dz = 0.0, np.empty_like(z)
-        for (loss, shape, weight), at, there in zip(self._parts(), self._cuts(), self._target_cuts(), strict=True):
-            target = y[:, there]
+        for (loss, shape, weight), columns, target_columns in zip(
+            self._parts(), self._output_slices(), self._target_slices(), strict=True
+        ):
+            target = y[:, target_columns]
             if loss.target == "classes":
                 target = target[:, 0].astype(np.int64)
             elif loss.comparable:
                 target = target.reshape(len(y), *shape)
             else:
                 target = target[:, 0]
-            value, _, d = loss(z[:, at].reshape(len(z), *shape), target, w)
+            value, _, d = loss(z[:, columns].reshape(len(z), *shape), target, w)
             scale = weight / (math.prod(shape) if isinstance(loss, ElementwiseLoss) else 1)
             total += scale * value
-            dz[:, at] = scale * d.reshape(len(z), math.prod(shape))
+            dz[:, columns] = scale * d.reshape(len(z), math.prod(shape))
         return total, float(row_weights(w, len(z)).sum()), dz
 
     def link(self, z: Array) -> Array:
-        parts = zip(self._parts(), self._cuts(), strict=True)
-        linked = [loss.link(z[:, at].reshape(len(z), *shape)) for (loss, shape, _), at in parts]
+        parts = zip(self._parts(), self._output_slices(), strict=True)
+        linked = [loss.link(z[:, columns].reshape(len(z), *shape)) for (loss, shape, _), columns in parts]
         return np.concatenate([p.reshape(len(z), math.prod(p.shape[1:])) for p in linked], axis=1)
 
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
-        size, width = self._cuts()[-1].stop, self._target_cuts()[-1].stop
+        size, width = self._output_slices()[-1].stop, self._target_slices()[-1].stop
         if tuple(out_shape) != (size,):
             raise InvalidValueError(
-                f"Joint needs outputs of shape ({size},), those of {self.shapes}; got {tuple(out_shape)}."
+                f"Joint needs outputs of shape ({size},) to hold {self.shapes}; got {tuple(out_shape)}."
             )
         if target_shape is not None and tuple(target_shape) != (width,):
             raise InvalidValueError(
-                f"Joint needs targets of shape ({width},), one after the other; got {tuple(target_shape)}."
+                f"Joint needs targets of shape ({width},), concatenated for all losses; got {tuple(target_shape)}."
             )
 
     def _parts(self) -> Iterator[tuple[Loss, Shape, float]]:
         return zip(self.losses, self.shapes, self.weights or (1.0,) * len(self.losses), strict=True)
 
-    def _cuts(self) -> list[slice]:
+    def _output_slices(self) -> list[slice]:
         return _slices([math.prod(shape) for shape in self.shapes])
 
-    def _target_cuts(self) -> list[slice]:
+    def _target_slices(self) -> list[slice]:
         compared = (loss.target == "values" and loss.comparable for loss in self.losses)
-        return _slices([math.prod(s) if whole else 1 for s, whole in zip(self.shapes, compared, strict=True)])
+        return _slices(
+            [math.prod(s) if per_element else 1 for s, per_element in zip(self.shapes, compared, strict=True)]
+        )
 
 
 def _slices(widths: Sequence[int]) -> list[slice]:
-    """Neighbouring slices of these widths."""
+    """Return consecutive slices with the given widths."""
     return [slice(a, b) for a, b in itertools.pairwise(itertools.accumulate(widths, initial=0))]

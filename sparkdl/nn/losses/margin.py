@@ -1,4 +1,4 @@
-"""Losses that ask for a margin: between classes, or between distances."""
+"""Margin-based losses: hinge and triplet."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from sparkdl.nn.losses.basic import ElementwiseLoss, Loss, check_classes, kept_l
 from sparkdl.ops.activation import sigmoid
 from sparkdl.ops.softmax import softmax
 
-__all__ = ["BinaryHinge", "Hinge", "Rowwise", "Triplet", "check_unread"]
+__all__ = ["BinaryHinge", "Hinge", "Rowwise", "Triplet", "check_placeholder_target"]
 
 
 class Rowwise(Loss):
-    """A loss with one value for each row: loss_sum = sum_n w_n loss_n, weight_sum = sum_n w_n."""
+    """Base class for losses with one value per row, averaged with the sample weights."""
 
     @abstractmethod
     def rows(self, z: Array, y: Array) -> tuple[Array, Array]:
-        """Each row's loss (N,), and its derivative by z (N, ...)."""
+        """Return the loss of each row (N,) and its derivative with respect to z."""
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         self.check(z.shape[1:], target_shape=y.shape[1:])
@@ -38,12 +38,16 @@ class Rowwise(Loss):
 
 @dataclass(frozen=True)
 class Hinge(Rowwise):
-    """Classes by margins (Weston & Watkins 1999): z (N, K) scores, y (N,) integers in 0..K-1.
+    """Multi-class hinge loss (Weston and Watkins 1999), like PyTorch's MultiMarginLoss.
 
-        loss_n = 1/K sum_{k != y} max(0, margin - z_y + z_k),   or its squares with `squared`
+    `loss_n = 1/K * sum_{k != y} max(0, margin - z_y + z_k)`. Predictions are `softmax(z)`, which ranks the classes but
+    is not calibrated.
 
-    PyTorch's MultiMarginLoss. Predictions are softmax(z): no probabilities that the loss would answer for, but they
-    rank the classes as the scores do.
+    Shapes: scores (N, K); targets (N,), integers in [0, K).
+
+    Args:
+        margin: Required gap between the score of the true class and every other score.
+        squared: Whether to square each hinge term.
     """
 
     target = "classes"
@@ -59,10 +63,10 @@ class Hinge(Rowwise):
         n, classes = z.shape
         kept_labels("Hinge", y, n, classes)
         at = np.arange(n)
-        over = np.maximum(self.margin - z[at, y][:, None] + z, 0)
-        over[at, y] = 0
-        dz = 2 * over if self.squared else (over > 0).astype(z.dtype)
-        loss = (over * over if self.squared else over).sum(axis=1) / classes
+        violation = np.maximum(self.margin - z[at, y][:, None] + z, 0)
+        violation[at, y] = 0
+        dz = 2 * violation if self.squared else (violation > 0).astype(z.dtype)
+        loss = (violation * violation if self.squared else violation).sum(axis=1) / classes
         dz /= classes
         dz[at, y] = -dz.sum(axis=1)
         return loss, dz
@@ -76,10 +80,15 @@ class Hinge(Rowwise):
 
 @dataclass(frozen=True)
 class BinaryHinge(ElementwiseLoss):
-    """Yes or no by a margin: max(0, margin - s z), s = 2 y - 1, or its square; z (N, K) scores, y in {0, 1}.
+    """Binary or multi-label hinge loss: `max(0, margin - (2y - 1) * z)`.
 
-    y (N, K), or (N,) for K = 1. Predictions are sigmoid(z): no probabilities that the loss would answer for, but 1/2
-    is where it changes its mind.
+    Predictions are `sigmoid(z)`. The decision threshold is 0.5, but the values are not calibrated.
+
+    Shapes: scores (N, K); targets (N, K) with values 0 or 1, or (N,) if K = 1.
+
+    Args:
+        margin: Required distance of a score from 0.
+        squared: Whether to square each hinge term.
     """
 
     from_logits = True
@@ -94,13 +103,13 @@ class BinaryHinge(ElementwiseLoss):
         bad = np.flatnonzero((y != 0) & (y != 1))
         if bad.size:
             raise InvalidValueError(
-                f"BinaryHinge takes targets 0 and 1; got {y.flat[bad[0]]}, and {bad.size} such in the batch."
+                f"BinaryHinge takes targets 0 and 1; got {y.flat[bad[0]]} ({bad.size} invalid in the batch)."
             )
         sign = 2 * y - 1
-        over = np.maximum(self.margin - sign * z, 0)
+        violation = np.maximum(self.margin - sign * z, 0)
         if self.squared:
-            return over * over, -2 * sign * over
-        return over, -sign * (over > 0)
+            return violation * violation, -2 * sign * violation
+        return violation, -sign * (violation > 0)
 
     def link(self, z: Array) -> Array:
         return sigmoid(z)
@@ -108,13 +117,16 @@ class BinaryHinge(ElementwiseLoss):
 
 @dataclass(frozen=True)
 class Triplet(Rowwise):
-    """An anchor nearer to its like than to another, by a margin (Schroff et al. 2015).
+    """Triplet margin loss for metric learning (Schroff et al. 2015).
 
-        loss_n = max(0, |a - p| - |a - n| + margin),   squared distances with `squared`
+    `max(0, |a - p| - |a - n| + margin)` for the anchor, positive and negative embeddings, usually three outputs of a
+    `Graph` with a shared encoder. A zero distance has zero gradient.
 
-    z (N, 3 D), or (N, 3, D): anchor a, positive p and negative n one after the other, as a `Graph` with three outputs
-    of one shared net gives them. There is nothing to compare with: y (N,), any numbers, is not read. The derivative of
-    a distance 0 is taken as 0.
+    Shapes: outputs (N, 3 D) or (N, 3, D), in the order a, p, n. Targets (N,) are required but ignored.
+
+    Args:
+        margin: Required gap between the negative and the positive distance.
+        squared: Whether to use squared Euclidean distances.
     """
 
     target = "values"
@@ -130,9 +142,9 @@ class Triplet(Rowwise):
         a, p, n = z.reshape(len(z), 3, math.prod(z.shape[1:]) // 3).transpose(1, 0, 2)
         near, d_near = self._distance(a - p)
         far, d_far = self._distance(a - n)
-        over = near - far + self.margin
-        dz = np.stack([d_near - d_far, -d_near, d_far], axis=1) * (over > 0)[:, None, None]
-        return np.maximum(over, 0), dz.reshape(z.shape)
+        violation = near - far + self.margin
+        dz = np.stack([d_near - d_far, -d_near, d_far], axis=1) * (violation > 0)[:, None, None]
+        return np.maximum(violation, 0), dz.reshape(z.shape)
 
     def link(self, z: Array) -> Array:
         return z
@@ -142,10 +154,10 @@ class Triplet(Rowwise):
             raise InvalidValueError(
                 f"Triplet needs outputs of shape (3 D,) or (3, ...); the net gives {tuple(out_shape)}."
             )
-        check_unread("Triplet", target_shape)
+        check_placeholder_target("Triplet", target_shape)
 
     def _distance(self, d: Array) -> tuple[Array, Array]:
-        """Of differences d (N, D): their lengths (N,), or squares, and the derivatives."""
+        """Return the norms, or squared norms, of the differences d (N, D), and their gradients."""
         square = np.einsum("nd,nd->n", d, d)
         if self.squared:
             return square, 2 * d
@@ -153,11 +165,11 @@ class Triplet(Rowwise):
         return length, d / np.where(length == 0, 1, length)[:, None]
 
 
-def check_unread(loss: str, target_shape: Shape | None) -> None:
-    """Raise ValueError unless the targets that a loss does not read are one number a row."""
+def check_placeholder_target(loss: str, target_shape: Shape | None) -> None:
+    """Raise ValueError unless the placeholder target of an unsupervised loss is one number per row."""
     if target_shape:
         raise InvalidValueError(
-            f"{loss} reads no targets; give any column of numbers, y (N,), not of {tuple(target_shape)}."
+            f"{loss} ignores its targets, but needs a scalar placeholder label; got shape {tuple(target_shape)}."
         )
 
 

@@ -1,4 +1,4 @@
-"""Regression in units in which networks learn well, with figures and predictions in those of the data."""
+"""Regression on standardized targets, with metrics and predictions in the original units."""
 
 from __future__ import annotations
 
@@ -27,13 +27,18 @@ __all__ = ["Standardized", "gives_any_value", "plain_loss", "standardized"]
 
 @dataclass(frozen=True)
 class Standardized(Loss):
-    """A loss for a net that gives standardised values: outputs z stand for the predictions mean + std z.
+    """Wraps a regression loss for a network whose outputs z represent `mean + std * z`.
 
-    loss_n = sum_j loss(mean_j + std_j z_nj, y_nj) / unit_j,    unit_j = loss(std_j, 0) / loss(1, 0)
+    `loss_n = sum_j loss(mean_j + std_j * z_nj, y_nj) / unit_j`, with `unit_j = loss(std_j, 0) / loss(1, 0)`.
 
-    So the loss is the given one, and its gradient has the size that it has for targets of mean 0 and deviation 1.
-    Figures are multiplied by `unit`, the mean of unit_j, and are again in the units of the data. Of several entries
-    each counts alike, whatever its own unit. Predictions are float64: float32 may not tell large ones apart.
+    Gradients have the scale they would have for standardized targets, and all targets count equally. The reported loss
+    is multiplied by the mean of unit_j to restore the data's units. Predictions are float64, to keep large values
+    precise. `fit` adds this wrapper when `standardize_target` is on.
+
+    Args:
+        loss: A loss of the residual `z - y`: MSE, MAE or Huber.
+        mean: Mean of each target.
+        std: Standard deviation of each target.
     """
 
     target = "values"
@@ -46,10 +51,10 @@ class Standardized(Loss):
     def __post_init__(self) -> None:
         mean, std = tuple(map(float, self.mean)), tuple(map(float, self.std))
         if not (isinstance(self.loss, ElementwiseLoss) and self.loss.of_errors):
-            raise InvalidValueError(f"Standardized takes a loss of errors z - y, such as MSE; got {self.loss}.")
+            raise InvalidValueError(f"Standardized needs a regression loss of z - y, such as MSE; got {self.loss}.")
         if len(mean) != len(std) or not mean or not all(map(math.isfinite, mean + std)) or min(std) <= 0:
             raise InvalidValueError(
-                f"Standardized takes as many finite means as deviations above 0; got {mean} and {std}."
+                f"Standardized needs one finite mean and one positive std per target; got {mean} and {std}."
             )
         object.__setattr__(self, "mean", mean)
         object.__setattr__(self, "std", std)
@@ -59,20 +64,20 @@ class Standardized(Loss):
         self.check(z.shape[1:], target_shape=y.shape[1:])
         if len(y) != len(z):
             raise InvalidValueError(f"Standardized takes a target for each of the {len(z)} rows; got {len(y)}.")
-        mean, std = self._arrays(z.shape[1:])
-        errors = std * z + (mean - y.reshape(z.shape))  # float64: what is left of large numbers is exact
+        mean, std = self._reshape_stats(z.shape[1:])
+        errors = std * z + (mean - y.reshape(z.shape))  # in float64, to avoid cancellation for large targets
         loss, d = self._terms(errors)
         units = self._units.reshape(z.shape[1:])
         return weighted_sums(loss / units, (d * (std / units)).astype(z.dtype), w)
 
     def link(self, z: Array) -> Array:
-        mean, std = self._arrays(z.shape[1:])
+        mean, std = self._reshape_stats(z.shape[1:])
         return np.asarray(std * z + mean)
 
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         if math.prod(out_shape) != len(self.std):
             raise InvalidValueError(
-                f"Standardized has {len(self.std)} deviations; the net gives {tuple(out_shape)} a row."
+                f"Standardized has {len(self.std)} targets, but the net gives {tuple(out_shape)} per row."
             )
         try:
             self.loss.check(out_shape, classes, target_shape)
@@ -81,51 +86,51 @@ class Standardized(Loss):
 
     @cached_property
     def _units(self) -> Array:
-        """By how much a deviation costs more than 1 (entries,)."""
+        """For each target, the loss of an error of one standard deviation relative to an error of 1."""
         deviation, one = self._terms(np.array([self.std, np.ones(len(self.std))]))[0]
         return np.where((deviation > 0) & (one > 0), deviation / np.where(one > 0, one, 1.0), 1.0)
 
     def _terms(self, errors: Array) -> tuple[Array, Array]:
-        """The loss of each error, and its derivative."""
+        """Return the inner loss of each residual, and its derivative."""
         assert isinstance(self.loss, ElementwiseLoss)
         return self.loss.terms(errors, np.zeros_like(errors))
 
-    def _arrays(self, shape: Shape) -> tuple[Array, Array]:
-        """Means and deviations in the shape of one row's outputs, float64."""
+    def _reshape_stats(self, shape: Shape) -> tuple[Array, Array]:
+        """Return the means and standard deviations as float64 arrays of the given shape."""
         return np.array(self.mean).reshape(shape), np.array(self.std).reshape(shape)
 
 
 def standardized(loss: Loss, mean: Sequence[float], std: Sequence[float]) -> Loss:
-    """The loss for a net with standardised outputs; of an ensemble, for each of its members."""
+    """Wrap a loss in `Standardized`. For a `MemberMean`, wrap its inner loss."""
     if isinstance(loss, MemberMean):
         return replace(loss, loss=standardized(loss.loss, mean, std))
     return Standardized(loss, mean, std)
 
 
 def plain_loss(loss: Loss) -> Loss:
-    """The loss as a user names it, without members and standardised outputs."""
+    """Return the underlying loss, without any `MemberMean` or `Standardized` wrappers."""
     while isinstance(loss, MemberMean | Standardized):
         loss = loss.loss
     return loss
 
 
 def gives_any_value(net: Layer) -> bool:
-    """Whether a net can also give its outputs on another scale, as a last Dense layer can by other weights and biases.
+    """Return whether a network ends in a linear layer with a bias, so its targets can be standardized.
 
-    After a ReLU, or without biases, another scale would make it a net for other functions.
+    After a ReLU or without a bias, rescaling the targets would change which functions the network can represent.
     """
     if isinstance(net, Sequential):
         rest = [layer for layer in net.layers if not isinstance(layer, Flatten | Reshape | Permute | Dropout)]
         return bool(rest) and gives_any_value(rest[-1])
     if isinstance(net, Graph):
-        return len(net.outputs) == 1 and _node_gives_any(net, net.outputs[0])
+        return len(net.outputs) == 1 and _node_is_affine(net, net.outputs[0])
     return isinstance(net, MemberDense) or (isinstance(net, Dense | Conv1D | Conv2D) and net.bias)
 
 
-def _node_gives_any(graph: Graph, name: str) -> bool:
+def _node_is_affine(graph: Graph, name: str) -> bool:
     node = next((node for node in graph.nodes if node.name == name), None)
     if node is None or node.shares is not None:
         return False
     if node.layer is not None:
         return gives_any_value(node.layer)
-    return node.merge in ("add", "subtract") and any(_node_gives_any(graph, each) for each in node.inputs)
+    return node.merge in ("add", "subtract") and any(_node_is_affine(graph, each) for each in node.inputs)

@@ -1,4 +1,4 @@
-"""Losses that compare whole vectors: directions, distributions."""
+"""Losses that compare whole vectors: cosine distance and KL divergence."""
 
 from __future__ import annotations
 
@@ -12,15 +12,20 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.nn.losses.margin import Rowwise
 from sparkdl.ops.softmax import log_softmax, softmax
 
-__all__ = ["CosineDistance", "KLDivergence", "check_same"]
+__all__ = ["CosineDistance", "KLDivergence", "check_same_shape"]
 
 
 @dataclass(frozen=True)
 class CosineDistance(Rowwise):
-    """loss_n = 1 - <z_n, y_n> / (max(|z_n|, eps) |y_n|), between 0 and 2; z, y (N, ...), each row one vector.
+    """Cosine distance between output and target: `1 - <z, y> / (max(|z|, eps) * |y|)`, in [0, 2].
 
-    A row's gradient is at most w_n / eps long, and a zero row, whose distance is 1, is still drawn towards y_n. (In
-    PyTorch eps is 1e-8, and one zero row throws the weights far off.) A target of zeros has distance 1 from all.
+    A zero output has distance 1 and is still pulled toward the target. A zero target always has distance 1.
+
+    Shapes: outputs and targets (N, ...), each row flattened to one vector.
+
+    Args:
+        eps: Lower bound on |z|, which limits a row's gradient norm to 1 / eps. It is larger than PyTorch's 1e-8, with
+            which a single zero output can destabilize training.
     """
 
     target = "values"
@@ -36,25 +41,26 @@ class CosineDistance(Rowwise):
         a, b = z.reshape(len(z), d), y.astype(z.dtype, copy=False).reshape(len(z), d)
         norm = np.sqrt(np.einsum("nd,nd->n", a, a))[:, None]
         length = np.maximum(norm, self.eps)
-        size = np.sqrt(np.einsum("nd,nd->n", b, b))[:, None]
-        b = b / np.where(size == 0, 1, size)
+        target_norm = np.sqrt(np.einsum("nd,nd->n", b, b))[:, None]
+        b = b / np.where(target_norm == 0, 1, target_norm)
         cosine = np.einsum("nd,nd->n", a, b)[:, None] / length
-        turning = np.where(norm > self.eps, cosine * a / length, 0)
-        return 1 - cosine[:, 0], ((turning - b) / length).reshape(z.shape)
+        radial = np.where(norm > self.eps, cosine * a / length, 0)
+        return 1 - cosine[:, 0], ((radial - b) / length).reshape(z.shape)
 
     def link(self, z: Array) -> Array:
         return z
 
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
-        check_same("CosineDistance", out_shape, target_shape)
+        check_same_shape("CosineDistance", out_shape, target_shape)
 
 
 @dataclass(frozen=True)
 class KLDivergence(Rowwise):
-    """loss_n = sum_k y_k (log y_k - log p_k), p = softmax(z_n); z (N, K) logits, y (N, K) distributions.
+    """Kullback-Leibler divergence for soft targets, such as a teacher's predictions (Hinton et al. 2015).
 
-    Soft targets, such as a larger model's predictions (Hinton et al. 2015). A row of y below 0, or whose sum is not 1
-    within 1e-3, raises. Predictions are p.
+    `loss_n = sum_k y_k * (log(y_k) - log(p_k))`, where the prediction is `p = softmax(z)`.
+
+    Shapes: logits (N, K); targets (N, K), non-negative rows that sum to 1 within 1e-3.
     """
 
     target = "values"
@@ -67,7 +73,7 @@ class KLDivergence(Rowwise):
         if bad.size:
             raise InvalidValueError(
                 f"KLDivergence takes rows of probabilities that sum to 1; row {bad[0]} is {y[bad[0]]} ({bad.size} of "
-                f"{len(y)} rows are none). Normalise the targets; for class indices use SoftmaxCrossEntropy."
+                f"{len(y)} rows are invalid). Normalize the targets; for class indices use SoftmaxCrossEntropy."
             )
         log_p = log_softmax(z)
         log_y = np.log(np.where(y > 0, y, 1))  # y log y -> 0 as y -> 0
@@ -82,13 +88,13 @@ class KLDivergence(Rowwise):
             raise InvalidValueError(
                 f"KLDivergence needs outputs of shape (K,), K >= 2; the net gives {tuple(out_shape)}."
             )
-        check_same("KLDivergence", out_shape, target_shape)
+        check_same_shape("KLDivergence", out_shape, target_shape)
 
 
-def check_same(loss: str, out_shape: Shape, target_shape: Shape | None) -> None:
-    """Raise ValueError unless outputs and targets have one shape."""
+def check_same_shape(loss: str, out_shape: Shape, target_shape: Shape | None) -> None:
+    """Raise ValueError unless outputs and targets have the same shape."""
     if target_shape is not None and tuple(target_shape) != tuple(out_shape):
         raise InvalidValueError(
-            f"{loss} compares outputs and targets row by row; the net gives {tuple(out_shape)} a row, the target has "
+            f"{loss} needs equal shapes; the net gives {tuple(out_shape)} per row, the target has "
             f"{tuple(target_shape)}."
         )

@@ -21,12 +21,12 @@ from sparkdl.nn.model import Model
 from sparkdl.nn.transforms.torchvision import from_torchvision, is_torchvision
 from sparkdl.ops.int8 import Int8Matrix
 
-__all__ = ["Taken", "freeze", "matching", "replace_head", "take_weights", "thaw", "with_constants"]
+__all__ = ["Taken", "freeze", "match_parameters", "replace_head", "take_weights", "thaw", "with_constants"]
 
 MAX_NAMED = 5  # names listed per category in a report
 
 
-def matching(names: Iterable[str], patterns: Sequence[str]) -> list[str]:
+def match_parameters(names: Iterable[str], patterns: Sequence[str]) -> list[str]:
     """Select parameter names by glob patterns. Raise ValueError if a pattern matches nothing.
 
     A pattern names a parameter ("conv2d_0/W") or a layer. A leading "!" excludes, and the last match wins. A pattern
@@ -65,7 +65,7 @@ def freeze(model: Model, params: Array, patterns: Sequence[str]) -> tuple[Model,
     """
     model, params = thaw(model, params)
     views = model.layout.views(params)
-    chosen = matching(views, patterns)
+    chosen = match_parameters(views, patterns)
     frozen, rest = with_constants(model, params, {name: views[name] for name in chosen})
     if not frozen.layout.num_trainable:
         raise InvalidValueError(f"{list(patterns)} freezes all parameters, and nothing is left to train.")
@@ -174,7 +174,7 @@ def take_weights(
     """
     if is_torchvision(tensors):
         tensors = from_torchvision(layout, tensors, strict=False)
-    skipped = set(matching(layout.shapes(), leave))
+    skipped = set(match_parameters(layout.shapes(), leave))
     tensor_shapes = {name: tensors[name].shape for name in layout.shapes() if name in tensors and name not in skipped}
     report = Taken(
         tuple(name for name, shape in layout.shapes().items() if tensor_shapes.get(name) == shape),

@@ -1,7 +1,7 @@
-"""Known networks by name: builders `(in_shape, classes, ...) -> Layer` whose outputs are logits (classes,).
+"""Model zoo: builder functions `(in_shape, classes, ...) -> Layer` that output logits.
 
-Images have any number of channels. A network made for large images starts with layers that shrink them; where images
-have a side under 64 pixels, it gets a stem that leaves their size as it is. Each builder says which.
+Image models accept any number of channels. ImageNet architectures switch to a stem without downsampling if an image
+side is under 64 pixels. Their documented parameter counts assume RGB input and 1,000 classes.
 """
 
 from __future__ import annotations

@@ -27,10 +27,15 @@ def cnn(
     batch_norm: bool = False,
     dropout: float = 0.0,
 ) -> Layer:
-    """A 3x3 convolution, ReLU and 2x2 max pooling for each of `filters`; a hidden dense layer; logits (classes,).
+    """Build a small CNN: blocks of 3x3 convolution, ReLU and 2x2 max pooling, then two dense layers.
 
-    in_shape (H, W, C); every pooling halves H and W, so both must be at least 2^len(filters). With `batch_norm` each
-    convolution is normalised before its ReLU and has no bias of its own.
+    Args:
+        in_shape: Image shape (H, W, C). Each block halves H and W, so both must be at least 2 ** len(filters).
+        classes: Number of output logits.
+        filters: Number of output channels of each block.
+        hidden: Width of the hidden dense layer.
+        batch_norm: Whether batch normalization follows each convolution, replacing its bias.
+        dropout: Dropout rate before the output layer.
     """
     layers: list[Layer] = []
     for f in filters:
@@ -42,23 +47,26 @@ def cnn(
     if dropout:
         layers.append(Dropout(dropout))
     net = Sequential([*layers, Dense(classes)])
-    net.out_shape(in_shape)  # an unfit in_shape is refused here
+    net.out_shape(in_shape)  # validates in_shape
     return net
 
 
 def lenet5(in_shape: Shape, classes: int) -> Layer:
-    """LeNet-5 (LeCun et al. 1998) with tanh, average pooling and logits (classes,) at its end; in_shape (H, W, C).
+    """Build LeNet-5 (LeCun et al. 1998), with tanh activations and average pooling.
 
-    The paper's 28x28 digits stand in a frame of 32x32. Images smaller than that get the frame from the first
-    convolution's padding.
+    The paper pads its 28x28 digits to 32x32. For images under 32x32, the first convolution adds that padding.
+
+    Args:
+        in_shape: Image shape (H, W, C).
+        classes: Number of output logits.
     """
-    frame = "valid" if min(in_shape[:2], default=0) >= 32 else "same"
+    padding = "valid" if min(in_shape[:2], default=0) >= 32 else "same"
     net = Sequential(
         [
-            *(Conv2D(6, 5, padding=frame), Tanh(), AvgPool2D()),
+            *(Conv2D(6, 5, padding=padding), Tanh(), AvgPool2D()),
             *(Conv2D(16, 5, padding="valid"), Tanh(), AvgPool2D()),
             *(Flatten(), Dense(120), Tanh(), Dense(84), Tanh(), Dense(classes)),
         ]
     )
-    net.out_shape(in_shape)  # an unfit in_shape is refused here
+    net.out_shape(in_shape)  # validates in_shape
     return net

@@ -12,7 +12,7 @@ from sparkdl.nn.layers.conv import Conv2D
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.normalization import BatchNorm
 from sparkdl.nn.layers.pooling import AvgPool2D, GlobalAvgPool, MaxPool2D
-from sparkdl.nn.zoo.parts import checked, conv_bn_relu, is_small
+from sparkdl.nn.zoo.blocks import build_sequential, conv_bn_relu, is_small
 
 __all__ = ["densenet121", "densenet169", "densenet201"]
 
@@ -20,21 +20,25 @@ GROWTH = 32
 
 
 def densenet121(in_shape: Shape, classes: int) -> Layer:
-    """DenseNet-121 (Huang et al. 2017): 7,978,856 parameters; logits (classes,).
+    """Build DenseNet-121 (Huang et al. 2017), with 7,978,856 parameters.
 
-    The stem is a 7x7 convolution and a 3x3 max pooling, both with stride 2; for images (H, W, C) with a side under 64
-    it is one 3x3 convolution with stride 1.
+    The stem is a 7x7 convolution and 3x3 max pooling, both with stride 2. If an image side is under 64 pixels, it is a
+    single 3x3 convolution with stride 1.
+
+    Args:
+        in_shape: Image shape (H, W, C).
+        classes: Number of output logits.
     """
     return _densenet(in_shape, classes, (6, 12, 24, 16))
 
 
 def densenet169(in_shape: Shape, classes: int) -> Layer:
-    """DenseNet-169: 14,149,480 parameters; otherwise as `densenet121`."""
+    """Build DenseNet-169, with 14,149,480 parameters. See `densenet121` for the arguments."""
     return _densenet(in_shape, classes, (6, 12, 32, 32))
 
 
 def densenet201(in_shape: Shape, classes: int) -> Layer:
-    """DenseNet-201: 20,013,928 parameters; otherwise as `densenet121`."""
+    """Build DenseNet-201, with 20,013,928 parameters. See `densenet121` for the arguments."""
     return _densenet(in_shape, classes, (6, 12, 48, 32))
 
 
@@ -46,10 +50,10 @@ def _densenet(in_shape: Shape, classes: int, blocks: Sequence[int]) -> Layer:
         if block:
             channels //= 2
             layers += [*_norm_conv(channels, 1), AvgPool2D()]
-        grown = Sequential([*_norm_conv(4 * GROWTH, 1), *_norm_conv(GROWTH, 3)])
-        layers += [Concat([Sequential([]), grown])] * count
+        new_features = Sequential([*_norm_conv(4 * GROWTH, 1), *_norm_conv(GROWTH, 3)])
+        layers += [Concat([Sequential([]), new_features])] * count
         channels += count * GROWTH
-    return checked([*layers, BatchNorm(), ReLU(), GlobalAvgPool(), Dense(classes)], in_shape)
+    return build_sequential([*layers, BatchNorm(), ReLU(), GlobalAvgPool(), Dense(classes)], in_shape)
 
 
 def _norm_conv(filters: int, kernel: int) -> list[Layer]:

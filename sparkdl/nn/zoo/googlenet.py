@@ -8,11 +8,11 @@ from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers._window import PairLike
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.pooling import GlobalAvgPool, MaxPool2D
-from sparkdl.nn.zoo.parts import checked, conv_bn_relu, dropped, is_small
+from sparkdl.nn.zoo.blocks import build_sequential, conv_bn_relu, is_small, optional_dropout
 
 __all__ = ["googlenet"]
 
-# Filters of the inception modules: 1x1; 1x1 and 3x3; 1x1 and 3x3; 1x1 after pooling. Modules of a row share one size.
+# Filters of the inception modules: 1x1; 1x1 and 3x3; 1x1 and 3x3; 1x1 after pooling. Grouped by resolution.
 MODULES = (
     ((64, 96, 128, 16, 32, 32), (128, 128, 192, 32, 96, 64)),
     (
@@ -27,30 +27,34 @@ MODULES = (
 
 
 def googlenet(in_shape: Shape, classes: int, dropout: float = 0.2) -> Layer:
-    """GoogLeNet (Szegedy et al. 2015), without the auxiliary classifiers: 6,624,904 parameters; logits (classes,).
+    """Build GoogLeNet (Szegedy et al. 2015) without auxiliary classifiers, with 6,624,904 parameters.
 
-    As it is trained today: convolutions are normalised, and what was 5x5 is 3x3. The stem's 7x7 convolution has stride
-    2, as have the max poolings after it and after its 3x3 convolution; for images (H, W, C) with a side under 64 the
-    first is 3x3 with stride 1, and there is no pooling before the first module.
+    As in torchvision, convolutions use batch normalization and the paper's 5x5 kernels are 3x3. If an image side is
+    under 64 pixels, the stem starts with a 3x3 convolution of stride 1 and has no pooling.
+
+    Args:
+        in_shape: Image shape (H, W, C).
+        classes: Number of output logits.
+        dropout: Dropout rate before the output layer.
     """
     small = is_small(in_shape)
-    halved = [] if small else [MaxPool2D(3, 2, ceil_mode=True)]
-    layers = [*(_conv(64, 3, 1, 1) if small else _conv(64, 7, 2, 3)), *halved]
-    layers += [*_conv(64, 1), *_conv(192, 3, 1, 1), *halved]
+    downsample = [] if small else [MaxPool2D(3, 2, ceil_mode=True)]
+    layers = [*(_conv(64, 3, 1, 1) if small else _conv(64, 7, 2, 3)), *downsample]
+    layers += [*_conv(64, 1), *_conv(192, 3, 1, 1), *downsample]
     layers += map(_inception, MODULES[0])
     layers += [MaxPool2D(3, 2, ceil_mode=True), *map(_inception, MODULES[1])]
     layers += [MaxPool2D(2, 2, ceil_mode=True), *map(_inception, MODULES[2])]
-    return checked([*layers, GlobalAvgPool(), *dropped(dropout), Dense(classes)], in_shape)
+    return build_sequential([*layers, GlobalAvgPool(), *optional_dropout(dropout), Dense(classes)], in_shape)
 
 
 def _inception(filters: tuple[int, int, int, int, int, int]) -> Layer:
-    one, three_in, three, five_in, five, pooled = filters
+    one, three_in, three, five_in, five, pool_filters = filters
     return Concat(
         [
             Sequential(_conv(one, 1)),
             Sequential([*_conv(three_in, 1), *_conv(three, 3, 1, 1)]),
             Sequential([*_conv(five_in, 1), *_conv(five, 3, 1, 1)]),
-            Sequential([MaxPool2D(3, 1, 1), *_conv(pooled, 1)]),
+            Sequential([MaxPool2D(3, 1, 1), *_conv(pool_filters, 1)]),
         ]
     )
 

@@ -1,6 +1,7 @@
-"""Networks for tables with lists: baskets of categories, or numbers in time, read step by step.
+"""Models for tabular data with list columns, such as shopping baskets or time series.
 
-Lists are of uneven length: steps that are missing are skipped. All other columns join the lists' vectors.
+Each list column gets its own sequence encoder, which skips padding. An MLP combines the encoded lists with the
+embeddings of the other columns.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from collections.abc import Sequence
 from sparkdl._typing import Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input, Inputs
+from sparkdl.limits import MAX_BLOCKS, check_limit
 from sparkdl.nn.containers.graph import Graph, Node
 from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.layer import Layer
@@ -20,8 +22,8 @@ from sparkdl.nn.layers.recurrent import GRU, LSTM
 from sparkdl.nn.layers.tabular import TableEmbedding
 from sparkdl.nn.layers.tokens import ListTokens
 from sparkdl.nn.layers.transformer import TransformerBlock
-from sparkdl.nn.zoo.parts import dense_relu
-from sparkdl.nn.zoo.tables import columns_of
+from sparkdl.nn.zoo.blocks import dense_relu
+from sparkdl.nn.zoo.tables import select_columns
 
 __all__ = ["list_gru", "list_lstm", "list_transformer"]
 
@@ -35,13 +37,19 @@ def list_gru(
     hidden: Sequence[int] = (128,),
     dropout: float = 0.0,
 ) -> Layer:
-    """A GRU for each column of lists; its last state and the vectors of all other columns go into a perceptron.
+    """Build a tabular model that encodes each list column with a GRU, followed by an MLP over all columns.
 
-    Entries of lists, categories and numbers among bins become vectors of `dim` entries. (Cho et al. 2014,
-    arXiv:1406.1078.)
+    Args:
+        in_shape: An `Inputs` shape that describes the feature columns.
+        classes: Number of output logits.
+        units: Size of the recurrent hidden state.
+        layers: Number of stacked recurrent layers.
+        dim: Embedding size.
+        hidden: Widths of the hidden dense layers.
+        dropout: Dropout rate after each hidden dense layer.
     """
     body = [GRU(units, layers, mask_value=0.0)]
-    return _over_lists("list_gru", in_shape, classes, dim, body, dim, hidden, dropout)
+    return _build_list_model("list_gru", in_shape, classes, dim, body, dim, hidden, dropout)
 
 
 def list_lstm(
@@ -53,9 +61,19 @@ def list_lstm(
     hidden: Sequence[int] = (128,),
     dropout: float = 0.0,
 ) -> Layer:
-    """The same with LSTMs. (Hochreiter and Schmidhuber 1997.)"""
+    """Build a tabular model that encodes each list column with an LSTM, followed by an MLP over all columns.
+
+    Args:
+        in_shape: An `Inputs` shape that describes the feature columns.
+        classes: Number of output logits.
+        units: Size of the recurrent hidden state.
+        layers: Number of stacked recurrent layers.
+        dim: Embedding size.
+        hidden: Widths of the hidden dense layers.
+        dropout: Dropout rate after each hidden dense layer.
+    """
     body = [LSTM(units, layers, mask_value=0.0)]
-    return _over_lists("list_lstm", in_shape, classes, dim, body, dim, hidden, dropout)
+    return _build_list_model("list_lstm", in_shape, classes, dim, body, dim, hidden, dropout)
 
 
 def list_transformer(
@@ -68,16 +86,25 @@ def list_transformer(
     hidden: Sequence[int] = (128,),
     dropout: float = 0.0,
 ) -> Layer:
-    """The same with transformer blocks of this `width` over steps whose positions are encoded, and their mean.
+    """Build a tabular model that encodes each list column with a mean-pooled transformer, then an MLP.
 
-    (Vaswani et al. 2017, arXiv:1706.03762.)
+    Args:
+        in_shape: An `Inputs` shape that describes the feature columns.
+        classes: Number of output logits.
+        width: Model dimension of the transformer.
+        heads: Number of attention heads.
+        blocks: Number of transformer blocks.
+        dim: Embedding size of the columns that are not lists.
+        hidden: Widths of the hidden dense layers.
+        dropout: Dropout rate in the transformer blocks and the MLP.
     """
+    check_limit("blocks", blocks, MAX_BLOCKS)
     block = TransformerBlock(heads, dropout=dropout, mask_value=0.0)
     body = [PositionalEncoding(mask_value=0.0), *[block] * blocks, GlobalAvgPool(0.0)]
-    return _over_lists("list_transformer", in_shape, classes, width, body, dim, hidden, dropout)
+    return _build_list_model("list_transformer", in_shape, classes, width, body, dim, hidden, dropout)
 
 
-def _over_lists(
+def _build_list_model(
     name: str,
     in_shape: Shape,
     classes: int,
@@ -87,21 +114,21 @@ def _over_lists(
     hidden: Sequence[int],
     dropout: float,
 ) -> Layer:
-    """Logits (classes,) from all lists, read by `body` as steps of this `width`, and from all else, joined."""
+    """Embed each list column at size `width`, encode it with `body`, and feed all columns to an MLP."""
     parts = in_shape.parts if isinstance(in_shape, Inputs) else ()
     lists = [part for part in parts if len(part.shape) == 2 or (part.size and part.width > 1)]
     others = [part for part in parts if part not in lists]
     if not lists:
         raise InvalidValueError(
-            f"{name} reads columns of lists, and there are none. Describe one in data.columns, as "
-            '{ kind = "categories", length = 50 }, or take a network for plain sequences, such as lstm_classifier.'
+            f"{name} needs at least one list column; got none. Declare one in data.columns with the kind "
+            "'categories' or 'sequence', or use lstm_classifier for plain sequences."
         )
     nodes = []
     for i, part in enumerate(lists):
-        steps = [columns_of(parts, [part]), ListTokens(part, width)]
+        steps = [select_columns(parts, [part]), ListTokens(part, width)]
         nodes.append(Node(f"list{i}", "row", Sequential([*steps, *body])))
     if others:
-        nodes.append(Node("others", "row", Sequential([columns_of(parts, others), TableEmbedding(others, dim)])))
+        nodes.append(Node("others", "row", Sequential([select_columns(parts, others), TableEmbedding(others, dim)])))
     head = [layer for units in hidden for layer in dense_relu(units, dropout)]
     nodes.append(Node("logits", [node.name for node in nodes], Sequential([*head, Dense(classes)])))
     net = Graph(nodes, "logits", [Input("row", tuple(in_shape))])

@@ -17,9 +17,13 @@ __all__ = ["mlp"]
 
 
 def mlp(in_shape: Shape, classes: int, hidden: Sequence[int] = (128,), dropout: float = 0.0) -> Layer:
-    """Dense layers of `hidden` units, each with ReLU and, if asked for, dropout, and a last one of logits (classes,).
+    """Build a multilayer perceptron with ReLU activations.
 
-    Samples of any shape are flattened. `classes=1` makes a regressor or a binary classifier.
+    Args:
+        in_shape: Shape of one sample, which is flattened.
+        classes: Number of outputs. Use 1 for regression or binary classification.
+        hidden: Widths of the hidden dense layers.
+        dropout: Dropout rate after each hidden dense layer.
     """
     layers: list[Layer] = [Flatten()]
     for units in hidden:
@@ -27,5 +31,5 @@ def mlp(in_shape: Shape, classes: int, hidden: Sequence[int] = (128,), dropout: 
         if dropout:
             layers.append(Dropout(dropout))
     net = Sequential([*layers, Dense(classes)])
-    net.out_shape(in_shape)  # an unfit in_shape is refused here
+    net.out_shape(in_shape)  # validates in_shape
     return net

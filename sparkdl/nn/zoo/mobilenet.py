@@ -7,7 +7,7 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.pooling import GlobalAvgPool
-from sparkdl.nn.zoo.parts import checked, conv_bn_relu, dropped, is_small
+from sparkdl.nn.zoo.blocks import build_sequential, conv_bn_relu, is_small, optional_dropout
 
 __all__ = ["mobilenet_v1"]
 
@@ -16,12 +16,18 @@ BLOCKS = ((64, 1), (128, 2), (128, 1), (256, 2), (256, 1), (512, 2), *((512, 1),
 
 
 def mobilenet_v1(in_shape: Shape, classes: int, width: float = 1.0, dropout: float = 0.0) -> Layer:
-    """MobileNet (Howard et al. 2017): 4,231,976 parameters at width 1; logits (classes,).
+    """Build MobileNet (Howard et al. 2017), with 4,231,976 parameters at width 1.
 
-    `width` scales all filters. The first convolution has stride 2, or 1 for images (H, W, C) with a side under 64.
+    The first convolution has stride 2, or stride 1 if an image side is under 64 pixels.
+
+    Args:
+        in_shape: Image shape (H, W, C).
+        classes: Number of output logits.
+        width: Multiplier for the number of channels in every layer.
+        dropout: Dropout rate before the output layer.
     """
     if not 0 < width < float("inf"):
-        raise InvalidValueError(f"mobilenet_v1(width={width}): the factor of the filters must be finite and above 0.")
+        raise InvalidValueError(f"mobilenet_v1(width={width}): width must be finite and above 0.")
     channels = max(1, round(32 * width))
     layers = conv_bn_relu(channels, 3, 1 if is_small(in_shape) else 2, 1)
     for base, stride in BLOCKS:
@@ -29,4 +35,4 @@ def mobilenet_v1(in_shape: Shape, classes: int, width: float = 1.0, dropout: flo
         layers += conv_bn_relu(channels, 3, stride, 1, groups=channels)
         layers += conv_bn_relu(filters, 1)
         channels = filters
-    return checked([*layers, GlobalAvgPool(), *dropped(dropout), Dense(classes)], in_shape)
+    return build_sequential([*layers, GlobalAvgPool(), *optional_dropout(dropout), Dense(classes)], in_shape)

@@ -1,9 +1,10 @@
-"""Classifiers of sequences: of vectors (T, D), or of tokens (T,), integers below `vocabulary`, which are embedded."""
+"""Classifiers for sequences of vectors or token ids."""
 
 from __future__ import annotations
 
 from sparkdl._typing import Shape
 from sparkdl.errors import InvalidValueError
+from sparkdl.limits import MAX_BLOCKS, check_limit
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.attention import PositionalEncoding
 from sparkdl.nn.layers.dense import Dense
@@ -12,7 +13,7 @@ from sparkdl.nn.layers.layer_norm import LayerNorm
 from sparkdl.nn.layers.pooling import GlobalAvgPool
 from sparkdl.nn.layers.recurrent import LSTM
 from sparkdl.nn.layers.transformer import TransformerBlock
-from sparkdl.nn.zoo.parts import checked, dropped
+from sparkdl.nn.zoo.blocks import build_sequential, optional_dropout
 
 __all__ = ["lstm_classifier", "transformer_classifier"]
 
@@ -28,14 +29,22 @@ def lstm_classifier(
     dim: int = 128,
     padding: bool = False,
 ) -> Layer:
-    """Stacked LSTMs, and logits (classes,) from the output of the last step.
+    """Build a stacked LSTM that classifies a sequence from its final hidden state.
 
-    in_shape (T, D); or (T,) with a `vocabulary`, whose tokens become vectors of `dim` entries. With `padding` token 0
-    stands for no token, or a step of zeros for no step, and is passed over. `dropout` is that before the logits.
+    Args:
+        in_shape: (T, D) for vectors, or (T,) for token ids.
+        classes: Number of output logits.
+        units: Size of the recurrent hidden state.
+        layers: Number of stacked recurrent layers.
+        bidirectional: Whether to read the sequence in both directions.
+        dropout: Dropout rate before the output layer.
+        vocabulary: Vocabulary size if the input is token ids, or None if it is vectors.
+        dim: Embedding size.
+        padding: Whether to skip token 0, or all-zero vectors, as padding.
     """
     embedding = _embedding("lstm_classifier", in_shape, vocabulary, dim, padding)
     lstm = LSTM(units, layers, bidirectional, mask_value=0.0 if padding else None)
-    return checked([*embedding, lstm, *dropped(dropout), Dense(classes)], in_shape)
+    return build_sequential([*embedding, lstm, *optional_dropout(dropout), Dense(classes)], in_shape)
 
 
 def transformer_classifier(
@@ -48,25 +57,32 @@ def transformer_classifier(
     vocabulary: int | None = None,
     padding: bool = False,
 ) -> Layer:
-    """Transformer blocks over steps whose positions are encoded; the mean of the steps, normalised; logits (classes,).
+    """Build a transformer encoder with positional encoding, mean pooling and a linear classifier.
 
-    in_shape (T, D), whose steps a dense layer brings to `dim` entries; or (T,) with a `vocabulary`, whose tokens are
-    embedded. With `padding` token 0 stands for no token, which nothing attends to; it needs a vocabulary. `dropout` is
-    that of the blocks.
+    Args:
+        in_shape: (T, D) for vectors, or (T,) for token ids.
+        classes: Number of output logits.
+        dim: Model dimension, to which vectors are projected and tokens are embedded.
+        heads: Number of attention heads.
+        blocks: Number of transformer blocks.
+        dropout: Dropout rate in the transformer blocks.
+        vocabulary: Vocabulary size if the input is token ids, or None if it is vectors.
+        padding: Whether to mask token 0 as padding. Requires `vocabulary`.
     """
     if padding and vocabulary is None:
         raise InvalidValueError(
-            "transformer_classifier(padding=True) is for tokens; give the size of their vocabulary."
+            "transformer_classifier(padding=True) requires token ids. Set vocabulary to the vocabulary size."
         )
-    mark = 0.0 if padding else None
+    check_limit("blocks", blocks, MAX_BLOCKS)
+    mask_value = 0.0 if padding else None
     embedding = _embedding("transformer_classifier", in_shape, vocabulary, dim, padding) or [Dense(dim)]
-    body = [TransformerBlock(heads, dropout=dropout, mask_value=mark) for _ in range(blocks)]
-    ends = [GlobalAvgPool(mark), LayerNorm(), Dense(classes)]
-    return checked([*embedding, PositionalEncoding(mask_value=mark), *body, *ends], in_shape)
+    body = [TransformerBlock(heads, dropout=dropout, mask_value=mask_value) for _ in range(blocks)]
+    head = [GlobalAvgPool(mask_value), LayerNorm(), Dense(classes)]
+    return build_sequential([*embedding, PositionalEncoding(mask_value=mask_value), *body, *head], in_shape)
 
 
 def _embedding(name: str, in_shape: Shape, vocabulary: int | None, dim: int, padding: bool) -> list[Layer]:
-    """The embedding of tokens (T,); nothing for vectors (T, D)."""
+    """Return an Embedding layer for token ids (T,), or no layers for vectors (T, D)."""
     if len(in_shape) != (2 if vocabulary is None else 1):
         raise InvalidValueError(
             f"{name} takes sequences (T, D), or tokens (T,) with their vocabulary; got samples of shape "

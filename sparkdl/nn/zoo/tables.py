@@ -1,7 +1,4 @@
-"""Networks for tables whose columns are read by themselves and in pairs, each from its paper.
-
-Samples are rows of a table, of shape `Inputs`, or plain numbers (D,), each of which is a column.
-"""
+"""Feature-interaction models for tabular data, click-through prediction and recommendation."""
 
 from __future__ import annotations
 
@@ -10,6 +7,7 @@ from collections.abc import Sequence
 from sparkdl._typing import Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input, Inputs
+from sparkdl.limits import MAX_BLOCKS, check_limit
 from sparkdl.nn.containers.graph import Graph, Node
 from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.initializers import Zeros
@@ -23,45 +21,63 @@ from sparkdl.nn.layers.shape import Flatten, Permute, Reduce, Reshape, Slice, Ta
 from sparkdl.nn.layers.tabular import TableEmbedding
 from sparkdl.nn.layers.tokens import FeatureTokens
 from sparkdl.nn.layers.transformer import TransformerBlock
-from sparkdl.nn.zoo.parts import dense_relu
+from sparkdl.nn.zoo.blocks import dense_relu
 
-__all__ = ["columns_of", "dcn_v2", "deepfm", "dlrm", "ft_transformer", "wide_deep"]
+__all__ = ["dcn_v2", "deepfm", "dlrm", "ft_transformer", "select_columns", "wide_deep"]
 
 
 def wide_deep(
     in_shape: Shape, classes: int, hidden: Sequence[int] = (256, 128), dim: int = 16, dropout: float = 0.0
 ) -> Layer:
-    """Wide & Deep: a linear model of the columns and a perceptron over their vectors, whose logits are added.
+    """Build Wide & Deep (Cheng et al. 2016, arXiv:1606.07792): the sum of a linear model and an MLP.
 
-    Products of columns, which the paper's linear model also has, are columns of the table here: "city x weekday" is one
-    of strings like any other. (Cheng et al. 2016, arXiv:1606.07792.)
+    Crossed features are not generated. Add them to the data as string columns, such as city joined with weekday.
+
+    Args:
+        in_shape: An `Inputs` shape that describes the feature columns, or (D,) for D numeric features.
+        classes: Number of output logits.
+        hidden: Widths of the hidden dense layers.
+        dim: Embedding size.
+        dropout: Dropout rate after each hidden dense layer.
     """
-    parts = _parts("wide_deep", in_shape)
-    deep = Sequential([TableEmbedding(parts, dim), *_perceptron(hidden, dropout), Dense(classes)])
-    nodes = [_linear(parts, classes), Node("deep", "row", deep), Node("logits", ("linear", "deep"), merge="add")]
-    return _graph(nodes, in_shape)
+    parts = _list_columns("wide_deep", in_shape)
+    deep = Sequential([TableEmbedding(parts, dim), *_build_mlp(hidden, dropout), Dense(classes)])
+    nodes = [
+        _build_linear_node(parts, classes),
+        Node("deep", "row", deep),
+        Node("logits", ("linear", "deep"), merge="add"),
+    ]
+    return _build_graph(nodes, in_shape)
 
 
 def deepfm(
     in_shape: Shape, classes: int, hidden: Sequence[int] = (256, 128), dim: int = 16, dropout: float = 0.0
 ) -> Layer:
-    """DeepFM: a factorisation machine and a perceptron that share the columns' vectors v_j, and a linear model.
+    """Build DeepFM (Guo et al. 2017, arXiv:1703.04247): a linear model, a factorization machine and an MLP.
 
-    The machine's term is sum_{i<j} v_i * v_j = ((sum_j v_j)^2 - sum_j v_j^2) / 2, entry by entry. The paper adds up its
-    entries for one logit; here each class weighs them for itself. (Guo et al. 2017, arXiv:1703.04247.)
+    The factorization machine and the MLP share the column embeddings v_j. The interaction term is `sum_{i<j} v_i * v_j
+    = ((sum_j v_j)^2 - sum_j v_j^2) / 2`, element-wise. The paper sums its entries into one logit; here a dense layer
+    maps them to the classes.
+
+    Args:
+        in_shape: An `Inputs` shape that describes the feature columns, or (D,) for D numeric features.
+        classes: Number of output logits.
+        hidden: Widths of the hidden dense layers.
+        dim: Embedding size.
+        dropout: Dropout rate after each hidden dense layer.
     """
-    parts = _parts("deepfm", in_shape)
+    parts = _list_columns("deepfm", in_shape)
     nodes = [
-        _linear(parts, classes),
+        _build_linear_node(parts, classes),
         Node("vectors", "row", FeatureTokens(parts, dim)),
         Node("sum", "vectors", Reduce("sum", (0,))),
         Node("square_of_sum", ("sum", "sum"), merge="multiply"),
         Node("sum_of_squares", ("vectors", "vectors"), Reduce("sum", (0,)), merge="multiply"),
         Node("pairs", ("square_of_sum", "sum_of_squares"), Sequential([Affine(0.5), Dense(classes)]), merge="subtract"),
-        Node("deep", "vectors", Sequential([Flatten(), *_perceptron(hidden, dropout), Dense(classes)])),
+        Node("deep", "vectors", Sequential([Flatten(), *_build_mlp(hidden, dropout), Dense(classes)])),
         Node("logits", ("linear", "pairs", "deep"), merge="add"),
     ]
-    return _graph(nodes, in_shape)
+    return _build_graph(nodes, in_shape)
 
 
 def dcn_v2(
@@ -73,15 +89,24 @@ def dcn_v2(
     dim: int = 16,
     dropout: float = 0.0,
 ) -> Layer:
-    """Deep & Cross Network, version 2: layers that multiply the columns' vectors with each other, then a perceptron.
+    """Build the stacked Deep & Cross Network v2 (Wang et al. 2021, arXiv:2008.13535).
 
-    Each of the `crosses` layers is x_{l+1} = x_0 * (W x_l + b) + x_l, where x_0 joins the vectors: the last one holds
-    products of up to crosses + 1 columns. `rank` makes W a product of two thin matrices; 0 leaves it whole.
-    (Wang et al. 2021, arXiv:2008.13535; the stacked form.)
+    Each cross layer computes `x_{l+1} = x_0 * (W x_l + b) + x_l`, where x_0 is the concatenated column embeddings. An
+    MLP follows.
+
+    Args:
+        in_shape: An `Inputs` shape that describes the feature columns, or (D,) for D numeric features.
+        classes: Number of output logits.
+        crosses: Number of cross layers. They model interactions of up to `crosses + 1` columns.
+        rank: Rank of a low-rank factorization of W. 0 uses the full matrix.
+        hidden: Widths of the hidden dense layers.
+        dim: Embedding size.
+        dropout: Dropout rate after each hidden dense layer.
     """
-    table = TableEmbedding(_parts("dcn_v2", in_shape), dim)
-    (width,) = table.out_shape(in_shape)
-    nodes, x = [Node("x0", "row", table)], "x0"
+    check_limit("crosses", crosses, MAX_BLOCKS)
+    embedding = TableEmbedding(_list_columns("dcn_v2", in_shape), dim)
+    (width,) = embedding.out_shape(in_shape)
+    nodes, x = [Node("x0", "row", embedding)], "x0"
     for i in range(1, crosses + 1):
         weights: Layer = Sequential([Dense(rank, bias=False), Dense(width)]) if rank else Dense(width)
         nodes += [
@@ -90,8 +115,8 @@ def dcn_v2(
             Node(f"x{i}", (f"product{i}", x), merge="add"),
         ]
         x = f"x{i}"
-    nodes.append(Node("logits", x, Sequential([*_perceptron(hidden, dropout), Dense(classes)])))
-    return _graph(nodes, in_shape)
+    nodes.append(Node("logits", x, Sequential([*_build_mlp(hidden, dropout), Dense(classes)])))
+    return _build_graph(nodes, in_shape)
 
 
 def dlrm(
@@ -101,40 +126,54 @@ def dlrm(
     top: Sequence[int] = (256, 128),
     dim: int = 16,
 ) -> Layer:
-    """DLRM: a perceptron over the numbers, vectors for the categories, the dot products of all pairs, a perceptron.
+    """Build DLRM (Naumov et al. 2019, arXiv:1906.00091), a recommendation model with dot-product interactions.
 
-    `bottom` are the units before the numbers' vector of `dim` entries, `top` those over it and the dot products.
-    (Naumov et al. 2019, arXiv:1906.00091.)
+    Args:
+        in_shape: An `Inputs` shape with at least one categorical and one numeric column.
+        classes: Number of output logits.
+        bottom: Hidden widths of the MLP that maps the numeric features to one embedding.
+        top: Hidden widths of the MLP over that embedding and the dot products of all pairs of embeddings.
+        dim: Embedding size.
     """
-    parts = _parts("dlrm", in_shape)
+    parts = _list_columns("dlrm", in_shape)
     categories, numbers = ([part for part in parts if bool(part.size) == wanted] for wanted in (True, False))
     if not categories or not numbers:
         raise InvalidValueError(
-            "dlrm multiplies categories with numbers, and the table lacks one of them. Take dcn_v2."
+            f"dlrm needs at least one categorical and one numeric feature; got {len(categories)} and {len(numbers)}. "
+            "Use dcn_v2 instead."
         )
     n = len(categories) + 1
-    below = [i * n + j for i in range(n) for j in range(i)]  # each pair once
-    dense = [columns_of(parts, numbers), TableEmbedding(numbers, dim), *_perceptron((*bottom, dim), 0.0)]
+    lower_triangle = [i * n + j for i in range(n) for j in range(i)]  # each pair once
+    dense = [select_columns(parts, numbers), TableEmbedding(numbers, dim), *_build_mlp((*bottom, dim), 0.0)]
     nodes = [
         Node("numbers", "row", Sequential(dense)),
         Node("number", "numbers", Reshape((1, dim))),
-        Node("categories", "row", Sequential([columns_of(parts, categories), FeatureTokens(categories, dim)])),
+        Node("categories", "row", Sequential([select_columns(parts, categories), FeatureTokens(categories, dim)])),
         Node("vectors", ("number", "categories"), merge="append"),
         Node("turned", "vectors", Permute((1, 0))),
-        Node("pairs", ("vectors", "turned"), Sequential([Flatten(), Take(0, below)]), merge="matmul"),
-        Node("logits", ("numbers", "pairs"), Sequential([*_perceptron(top, 0.0), Dense(classes)])),
+        Node("pairs", ("vectors", "turned"), Sequential([Flatten(), Take(0, lower_triangle)]), merge="matmul"),
+        Node("logits", ("numbers", "pairs"), Sequential([*_build_mlp(top, 0.0), Dense(classes)])),
     ]
-    return _graph(nodes, in_shape)
+    return _build_graph(nodes, in_shape)
 
 
 def ft_transformer(
     in_shape: Shape, classes: int, dim: int = 64, heads: int = 8, blocks: int = 3, dropout: float = 0.1
 ) -> Layer:
-    """FT-Transformer: the columns' vectors attend to each other; logits from a further one that stands for the row.
+    """Build FT-Transformer (Gorishniy et al. 2021, arXiv:2106.11959): self-attention over column tokens.
 
-    The perceptrons of the blocks have 4/3 `dim` hidden units, gated by others (ReGLU). Each block begins with its
-    normalisation, the first one too. (Gorishniy et al. 2021, arXiv:2106.11959.)
+    The logits come from a learned [CLS] token. Feed-forward layers use ReGLU with 4/3 `dim` hidden units. Every block,
+    including the first, is pre-normalized.
+
+    Args:
+        in_shape: An `Inputs` shape that describes the feature columns, or (D,) for D numeric features.
+        classes: Number of output logits.
+        dim: Embedding size.
+        heads: Number of attention heads.
+        blocks: Number of transformer blocks.
+        dropout: Dropout rate in the transformer blocks.
     """
+    check_limit("blocks", blocks, MAX_BLOCKS)
     hidden = 4 * dim // 3
     gate = Graph(
         [
@@ -147,38 +186,38 @@ def ft_transformer(
     block = TransformerBlock(heads, 2 * hidden, dropout, activation=gate)
     head = [Slice(0, 0, 1), Flatten(), LayerNorm(), ReLU(), Dense(classes)]
     nodes = [
-        Node("columns", "row", FeatureTokens(_parts("ft_transformer", in_shape), dim)),
+        Node("columns", "row", FeatureTokens(_list_columns("ft_transformer", in_shape), dim)),
         Node("whole", "row", Parameter((1, dim))),
         Node("logits", ("whole", "columns"), Sequential([*[block] * blocks, *head]), merge="append"),
     ]
-    return _graph(nodes, in_shape)
+    return _build_graph(nodes, in_shape)
 
 
-def columns_of(parts: Sequence[Input], chosen: Sequence[Input]) -> Layer:
-    """The layer that keeps the columns of the chosen parts."""
+def select_columns(parts: Sequence[Input], chosen: Sequence[Input]) -> Layer:
+    """Build a layer that selects the `chosen` inputs from a row made of `parts`."""
     return Take(0, [i for part, at in Inputs(parts).slices() if part in chosen for i in range(at.start, at.stop)])
 
 
-def _parts(name: str, in_shape: Shape) -> tuple[Input, ...]:
-    """The columns of the table; each number of a plain sample is one."""
+def _list_columns(name: str, in_shape: Shape) -> tuple[Input, ...]:
+    """Return the input columns, treating each entry of a plain vector as one numeric column."""
     if isinstance(in_shape, Inputs):
         return in_shape.parts
     if len(in_shape) != 1:
-        raise InvalidValueError(f"{name} takes the columns of a table; samples here have shape {tuple(in_shape)}.")
+        raise InvalidValueError(f"{name} needs tabular columns or flat vectors; got shape {tuple(in_shape)}.")
     return tuple(Input(f"x{i}", (1,)) for i in range(in_shape[0]))
 
 
-def _linear(parts: Sequence[Input], classes: int) -> Node:
-    """A linear model: a weight for each category and number, and class. It begins at 0."""
+def _build_linear_node(parts: Sequence[Input], classes: int) -> Node:
+    """Build a zero-initialized linear model with one weight per class for each category and numeric feature."""
     return Node("linear", "row", Sequential([FeatureTokens(parts, classes, Zeros()), Reduce("sum", (0,))]))
 
 
-def _perceptron(hidden: Sequence[int], dropout: float) -> list[Layer]:
+def _build_mlp(hidden: Sequence[int], dropout: float) -> list[Layer]:
     return [layer for units in hidden for layer in dense_relu(units, dropout)]
 
 
-def _graph(nodes: Sequence[Node], in_shape: Shape) -> Graph:
-    """The nodes over the whole row; the last one gives the logits. An unfit in_shape is refused here."""
+def _build_graph(nodes: Sequence[Node], in_shape: Shape) -> Graph:
+    """Build a Graph whose last node is the output, and check that it accepts `in_shape`."""
     net = Graph(nodes, nodes[-1].name, [Input("row", tuple(in_shape))])
     net.out_shape(in_shape)
     return net

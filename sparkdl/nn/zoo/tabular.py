@@ -1,4 +1,4 @@
-"""A network for tables: every column as a vector, then a small ensemble that shares its layers."""
+"""The default model for tabular data."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from sparkdl.nn.layers.activation import ReLU
 from sparkdl.nn.layers.batch_ensemble import MemberDense, Members
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.tabular import TableEmbedding
-from sparkdl.nn.zoo.parts import dropped
+from sparkdl.nn.zoo.blocks import optional_dropout
 
 __all__ = ["tabular"]
 
@@ -19,15 +19,23 @@ __all__ = ["tabular"]
 def tabular(
     in_shape: Shape, classes: int, members: int = 4, hidden: int = 128, dim: int = 16, dropout: float = 0.1
 ) -> Sequential:
-    """Two hidden layers over the columns' vectors of `dim` entries, for each of `members` that scale them apart.
+    """Build a TabM model: column embeddings and a weight-sharing ensemble of two-layer MLPs.
 
-    Outputs are (members, classes); `MemberMean` trains them together and averages their predictions. Samples are rows
-    of a table, of shape `Inputs`. (Gorishniy et al. 2025, TabM, arXiv:2410.24210.)
+    The output has shape (members, classes). The `MemberMean` loss trains all members and averages their predictions
+    (Gorishniy et al. 2025, arXiv:2410.24210).
+
+    Args:
+        in_shape: An `Inputs` shape that describes the feature columns.
+        classes: Number of output logits.
+        members: Number of ensemble members.
+        hidden: Width of both hidden layers.
+        dim: Embedding size.
+        dropout: Dropout rate after each hidden dense layer.
     """
     if not isinstance(in_shape, Inputs):
         raise InvalidValueError(
-            f"tabular takes the columns of a table, and samples here are plain arrays of shape {tuple(in_shape)}. Take "
-            "mlp, or name scalar columns in data.features."
+            f"The 'tabular' model needs tabular columns; got plain arrays of shape {tuple(in_shape)}. "
+            "Use 'mlp', or list scalar columns in data.features."
         )
-    block = [Dense(hidden, init=LecunUniform()), ReLU(), *dropped(dropout)]
+    block = [Dense(hidden, init=LecunUniform()), ReLU(), *optional_dropout(dropout)]
     return Sequential((TableEmbedding(in_shape.parts, dim), Members(members), *block, *block, MemberDense(classes)))

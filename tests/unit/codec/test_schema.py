@@ -1,4 +1,4 @@
-"""Tables into dataclasses and back: types, limits, marks, choices and the sentences of errors."""
+"""Conversion between plain data and dataclasses, and its error messages."""
 
 from __future__ import annotations
 
@@ -152,16 +152,16 @@ def test_defaults_and_plain_values() -> None:
     ],
     ids=str,
 )
-def test_refused(table: dict[str, Any], sentence: str) -> None:
+def test_invalid_value_is_rejected_with_its_key(table: dict[str, Any], sentence: str) -> None:
     assert refusal(**table).startswith(f"f.toml: {sentence}")
 
 
-def test_missing() -> None:
+def test_missing_required_key_is_reported() -> None:
     with pytest.raises(ConfigError, match=r"^f\.toml: t\.count is required: an integer >= 1\.$"):
         SCHEMA.build(Everything, {}, WHERE)
 
 
-def test_an_integer_beyond_every_float_is_refused_where_a_number_is_needed() -> None:
+def test_integer_too_large_for_float_is_rejected() -> None:
     assert refusal(rate=10**400).startswith("f.toml: t.rate must be a finite number; got 1000")
 
 
@@ -187,11 +187,11 @@ def test_relative_paths_start_from_the_folder(path: str, expected: str) -> None:
     assert (made.file, made.resume, made.text) == (expected, expected, path)
 
 
-def test_a_word_with_a_meaning_of_its_own_is_no_path() -> None:
+def test_literal_keyword_is_not_resolved_as_path() -> None:
     assert build(resume="auto").resume == "auto"
 
 
-def test_what_is_written_is_read_back() -> None:
+def test_dump_round_trips() -> None:
     made = build(
         count=2, shape=[1, 2], clip={"value": 3.0}, clip_norm=1.0, figure={"kind": "group", "members": ["circle"]},
         figures=[{"kind": "circle", "radius": 2.0}], resume="hdfs://x/y",
@@ -203,7 +203,7 @@ def test_what_is_written_is_read_back() -> None:
     assert "clip_value" not in table
 
 
-def test_codec() -> None:
+def test_custom_codec_reads_and_writes() -> None:
     @dataclass(frozen=True)
     class Point:
         x: int
@@ -232,7 +232,7 @@ keys = st.sampled_from([*Everything.__dataclass_fields__, "seed", "clip_norm", "
 
 
 @given(st.dictionaries(keys, values, max_size=4))
-def test_any_table_is_taken_or_refused_in_a_sentence(table: dict[str, Any]) -> None:
+def test_arbitrary_input_round_trips_or_raises_config_error(table: dict[str, Any]) -> None:
     try:
         made = SCHEMA.build(Everything, table, WHERE)
     except ConfigError as e:

@@ -1,4 +1,4 @@
-"""Configurations: what the sections take and refuse, overrides, paths, models by name, function and layers."""
+"""Configuration sections, overrides, paths and model definitions."""
 
 from __future__ import annotations
 
@@ -174,7 +174,7 @@ def write(tmp_path: Path):  # type: ignore[no-untyped-def]
 
 
 def table(text: str = SMALL, **sections: Any) -> dict[str, Any]:
-    """A configuration as a table, sections replaced or, where None, left out."""
+    """Parse a configuration and replace the given sections. None removes a section."""
     tables = tomllib.loads(text) | sections
     return {name: value for name, value in tables.items() if value is not None}
 
@@ -185,7 +185,7 @@ def refusal(**sections: Any) -> str:
     return str(e.value)
 
 
-def test_everything_given(write, tmp_path: Path) -> None:
+def test_full_configuration_is_parsed(write, tmp_path: Path) -> None:
     config = load(write(FULL))
     data, base = config.data, tmp_path / "conf"
     assert (data.train, data.valid, data.test) == (
@@ -217,7 +217,7 @@ def test_everything_given(write, tmp_path: Path) -> None:
     assert simulated.link.link == pytest.approx(LinkCost(50e-6, 8e-9 / 25, 1e-10))
 
 
-def test_defaults(write) -> None:
+def test_omitted_sections_get_defaults(write) -> None:
     config = load(write(SMALL))
     assert (config.loss, config.optimizer, config.schedule) == (SoftmaxCrossEntropy(), Adam(), ConstantRate())
     assert (config.training.settings, config.strategy) == (Training(), Auto())
@@ -323,11 +323,11 @@ def test_round_trip(text: str) -> None:
     ],
     ids=str,
 )
-def test_refused(sections: dict[str, Any], sentence: str) -> None:
+def test_invalid_section_is_rejected(sections: dict[str, Any], sentence: str) -> None:
     assert refusal(**sections).startswith(f"c.toml: {sentence}")
 
 
-def test_one_source_of_validation_rows() -> None:
+def test_only_one_validation_source_is_allowed() -> None:
     data = {"train": "t", "features": ["x"], "label": "y", "valid": "v"}
     assert "data.valid and data.valid_fraction cannot be combined" in refusal(data=data | {"valid_fraction": 0.1})
     assert "data.valid and data.valid_column cannot be combined" in refusal(data=data | {"valid_column": "v"})
@@ -339,7 +339,7 @@ def test_synthetic_rows_need_no_path() -> None:
 
 
 @pytest.mark.parametrize("classes", [["a"], ["a", "a"], []])
-def test_classes_are_two_or_more_different_ones(classes: list[str]) -> None:
+def test_classes_must_have_two_distinct_labels(classes: list[str]) -> None:
     data = {"train": "t", "features": ["x"], "label": "y", "classes": classes}
     assert refusal(data=data).startswith("c.toml: data.classes must be a list of at least 2 different labels; got [")
 
@@ -369,7 +369,7 @@ def test_classes_are_two_or_more_different_ones(classes: list[str]) -> None:
         ("data.weight=2013-01-28", "data.spec.weight", "2013-01-28"),
     ],
 )
-def test_overrides(write, override: str, attribute: str, expected: Any) -> None:
+def test_override_sets_value(write, override: str, attribute: str, expected: Any) -> None:
     value: Any = load(write(SMALL), [override])
     for name in attribute.split("."):
         value = getattr(value, name)
@@ -398,7 +398,7 @@ def test_overrides(write, override: str, attribute: str, expected: Any) -> None:
     ],
     ids=lambda value: str(value)[:30],
 )
-def test_another_choice_leaves_the_keys_of_the_old_one_out(
+def test_overriding_class_drops_keys_of_old_class(
     write, overrides: list[str], expected: dict[str, Any], told: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     config = to_dict(load(write(FULL.replace('"start"', '"/w"')), overrides))
@@ -408,7 +408,7 @@ def test_another_choice_leaves_the_keys_of_the_old_one_out(
     assert bool(told) == bool(caplog.records)
 
 
-def test_a_choice_inside_a_choice_may_be_another_too(write) -> None:
+def test_nested_class_can_be_overridden(write) -> None:
     text = '\n[strategy]\nname = "allreduce"\ncompressor = { name = "power_sgd", rank = 4 }\n'
     strategy: Any = load(write(SMALL + text), ["strategy.compressor.name=fp16"]).strategy
     assert SCHEMA.dump(strategy.compressor, Compressor)["name"] == "fp16"
@@ -428,18 +428,18 @@ def test_a_choice_inside_a_choice_may_be_another_too(write) -> None:
     ],
     ids=str,
 )
-def test_what_an_override_says_itself_is_never_left_out(write, overrides: list[str], message: str) -> None:
+def test_unknown_override_key_is_never_dropped(write, overrides: list[str], message: str) -> None:
     with pytest.raises(ConfigError) as e:
         load(write(FULL), overrides)
     assert message in str(e.value)
 
 
-def test_a_key_that_no_choice_has_stays_a_mistake(write) -> None:
+def test_misspelled_key_is_rejected_after_class_override(write) -> None:
     with pytest.raises(ConfigError, match=r"unknown key strategy\.deep"):
         load(write(FULL.replace("depth = 2", "deep = 2")), ["strategy.name=allreduce"])
 
 
-def test_a_name_alone_stands_for_a_section(write) -> None:
+def test_bare_name_is_shorthand_for_section(write) -> None:
     path = write('model = "mlp"\nloss = "huber"\n' + SMALL.partition("[model]")[0])
     config = load(path, ["model.hidden=[8]", "loss.delta=2", "strategy=tree_aggregate", "optimizer=sgd"])
     assert (config.model.name, config.model.args) == ("mlp", {"hidden": (8,)})
@@ -464,7 +464,7 @@ def test_later_overrides_win(write) -> None:
         ("training.epoch=3", "unknown key training.epoch; did you mean training.epochs?"),
     ],
 )
-def test_wrong_overrides(write, override: str, message: str) -> None:
+def test_invalid_override_is_rejected(write, override: str, message: str) -> None:
     with pytest.raises(ConfigError) as e:
         load(write(SMALL), [override])
     assert message in str(e.value)
@@ -479,7 +479,7 @@ def test_wrong_overrides(write, override: str, message: str) -> None:
         (b"", "data is required: a table."),
     ],
 )
-def test_files_that_are_no_configuration(tmp_path: Path, content: bytes, message: str) -> None:
+def test_malformed_file_is_rejected(tmp_path: Path, content: bytes, message: str) -> None:
     path = tmp_path / "c.toml"
     path.write_bytes(content)
     with pytest.raises(ConfigError) as e:
@@ -487,27 +487,29 @@ def test_files_that_are_no_configuration(tmp_path: Path, content: bytes, message
     assert str(e.value).startswith(f"{path}: {message}")
 
 
-def test_a_missing_file_and_a_folder_say_so(tmp_path: Path) -> None:
+def test_missing_file_and_directory_are_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"x\.toml: cannot be read: No such file"):
         load(tmp_path / "x.toml")
     with pytest.raises(ConfigError, match="cannot be read: Is a directory"):
         load(tmp_path)
 
 
-def test_a_byte_order_mark_is_no_hindrance(tmp_path: Path) -> None:
+def test_byte_order_mark_is_accepted(tmp_path: Path) -> None:
     path = tmp_path / "c.toml"
     path.write_bytes(b"\xef\xbb\xbf" + SMALL.encode())
     assert load(path).model.name == "mlp"
 
 
-def test_the_folder_of_a_relative_path_is_the_files(write, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_relative_path_resolves_against_config_directory(
+    write, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     write(SMALL)
     (tmp_path / "elsewhere").mkdir()
     monkeypatch.chdir(tmp_path / "elsewhere")
     assert load("../conf/c.toml").data.train == str(tmp_path / "conf/train.parquet")
 
 
-def test_the_shape_of_the_data_reaches_the_builder() -> None:
+def test_shape_of_the_data_reaches_the_builder() -> None:
     model = from_dict(table(model={"name": "mlp", "hidden": [5]})).model
     net = model.net((2, 3), 4)
     assert net.out_shape((2, 3)) == (4,)
@@ -515,7 +517,7 @@ def test_the_shape_of_the_data_reaches_the_builder() -> None:
     assert [layer.units for layer in net.layers if isinstance(layer, Dense)] == [5, 4]
 
 
-def test_layers_in_line() -> None:
+def test_inline_layers_build_sequential() -> None:
     layers = [
         {"kind": "flatten"},
         {"kind": "residual", "body": {"kind": "sequential", "layers": [{"kind": "dense", "units": 6, "bias": False}]}},
@@ -578,14 +580,14 @@ def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ],
     ids=str,
 )
-def test_functions(model: dict[str, Any], expected: Any) -> None:
+def test_builder_function_receives_arguments(model: dict[str, Any], expected: Any) -> None:
     config = from_dict(table(model=model), allow_code=CODE)
     assert config.model.net((4,), 3) == expected
     assert from_dict(to_dict(config), allow_code=CODE) == config
 
 
 @pytest.mark.usefixtures("module")
-def test_no_code_runs_that_was_not_allowed(write) -> None:
+def test_module_is_imported_only_if_allowed(write) -> None:
     path = write(SMALL.replace('name = "mlp"', 'function = "my_net:net"\nunits = 5'))
     message = r"model\.function runs code of the module my_net, which you have not allowed.* --allow-code my_net "
     for allowed in ((), ["my_net:net"], ["my"]):
@@ -620,12 +622,12 @@ def test_no_code_runs_that_was_not_allowed(write) -> None:
     ],
     ids=str,
 )
-def test_wrong_functions(model: dict[str, Any], sentence: str) -> None:
+def test_invalid_builder_function_is_rejected(model: dict[str, Any], sentence: str) -> None:
     assert refusal(model=model).startswith(f"c.toml: {sentence}")
 
 
 @pytest.mark.usefixtures("module")
-def test_what_a_builder_says_is_a_wrong_configuration() -> None:
+def test_builder_errors_become_config_errors() -> None:
     model = from_dict(table(model={"function": "my_net:net", "units": 101}), allow_code=CODE).model
     with pytest.raises(ConfigError, match=r"^\[model\] my_net:net: too many units$"):
         model.net((4,), 3)
@@ -636,7 +638,7 @@ def test_what_a_builder_says_is_a_wrong_configuration() -> None:
         from_dict(table(model={"name": "cnn"})).model.net((4,), 3)
 
 
-def test_a_warm_up_alone_and_names_alone() -> None:
+def test_warmup_without_schedule_and_bare_names_are_accepted() -> None:
     config = from_dict(table(schedule={"warmup_steps": 5}, loss="huber", optimizer="adam", strategy="tree_aggregate"))
     assert config.schedule == WarmUp(steps=5, then=ConstantRate())
     assert (config.loss, config.optimizer) == (Huber(), Adam())
@@ -645,7 +647,7 @@ def test_a_warm_up_alone_and_names_alone() -> None:
 
 
 @pytest.mark.parametrize("path", sorted((ROOT / "conf").glob("*.toml")), ids=lambda p: p.name)
-def test_the_shipped_configurations_load(path: Path) -> None:
+def test_shipped_configurations_load(path: Path) -> None:
     config = load(path)
     assert from_dict(to_dict(config)) == config
     rows = config.data.train or (config.lake and config.lake.path)
@@ -691,7 +693,7 @@ def confused(draw: st.DrawFn) -> dict[str, Any]:
 
 
 @given(confused())
-def test_type_confusion_is_taken_or_refused_in_a_sentence(tables: dict[str, Any]) -> None:
+def test_wrong_type_loads_or_raises_config_error(tables: dict[str, Any]) -> None:
     try:
         config = from_dict(tables, "c.toml")
     except ConfigError as e:
@@ -704,7 +706,7 @@ def test_type_confusion_is_taken_or_refused_in_a_sentence(tables: dict[str, Any]
 
 
 @pytest.mark.parametrize("name", ["links.toml", "links.json"])
-def test_links_are_read_as_a_measurement_writes_them(tmp_path: Path, name: str) -> None:
+def test_saved_links_round_trip(tmp_path: Path, name: str) -> None:
     between, within = LinkCost(40e-6, 1e-9, 2e-10), LinkCost(3e-6, 1e-10, 2e-10)
     for inner in (None, within):
         save_links(tmp_path / name, between, inner)
@@ -723,7 +725,7 @@ def test_links_are_read_as_a_measurement_writes_them(tmp_path: Path, name: str) 
         ("l.json", "between", "is not JSON: Expecting value: line 1 column 1 (char 0)."),
     ],
 )
-def test_wrong_links(tmp_path: Path, name: str, text: str, message: str) -> None:
+def test_invalid_link_file_is_rejected(tmp_path: Path, name: str, text: str, message: str) -> None:
     (tmp_path / name).write_text(text)
     with pytest.raises(ConfigError) as error:
         links_at(tmp_path / name)
@@ -751,14 +753,14 @@ def test_columns_of_a_table_are_described_by_kind() -> None:
         from_dict({"data": {**data, "columns": {"d": "number"}}})
 
 
-def test_what_was_said_is_known_also_where_it_is_the_default() -> None:
+def test_explicit_default_is_distinguished_from_unset() -> None:
     data = {"data": {"train": "t", "features": ["a"], "label": "y"}}
     assert from_dict(data).chosen("optimizer") is None
     assert from_dict(data | {"optimizer": "adam"}).chosen("optimizer") == Adam()
     assert replace(from_dict(data), optimizer=SGD(0.5)).chosen("optimizer") == SGD(0.5)
 
 
-def test_keys_without_a_name_change_what_comes_with_the_network() -> None:
+def test_keys_without_name_override_the_preset() -> None:
     config = from_dict(table(optimizer={"lr": 0.5}, schedule={"warmup_epochs": 2}, loss={"label_smoothing": 0.1}))
     assert (config.optimizer, config.loss) == (Adam(0.5), SoftmaxCrossEntropy(label_smoothing=0.1))
     assert config.chosen("optimizer") == {"lr": 0.5}
@@ -766,7 +768,7 @@ def test_keys_without_a_name_change_what_comes_with_the_network() -> None:
     assert config.chosen("loss") == config.loss
 
 
-def test_a_rate_is_set_where_the_file_names_no_optimizer(write) -> None:
+def test_lr_override_works_without_optimizer_section(write) -> None:
     path = write(SMALL)
     assert load(path, ["optimizer.lr=0.5"]).optimizer == Adam(0.5)
     assert load(path, ["optimizer.name=sgd", "optimizer.lr=0.5"]).optimizer == SGD(0.5)

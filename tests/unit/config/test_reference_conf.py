@@ -14,7 +14,7 @@ from sparkdl.versions import tomllib
 REFERENCE = Path(__file__).resolve().parents[3] / "conf" / "reference.toml"
 
 
-def test_the_reference_holds_the_defaults() -> None:
+def test_reference_holds_the_defaults() -> None:
     table = tomllib.loads(REFERENCE.read_text())
     required = {"data": {k: table["data"][k] for k in ("train", "features", "label", "shape")}, "model": table["model"]}
     required |= {"lake": {k: table["lake"][k] for k in ("partition", "path")}}
@@ -23,7 +23,7 @@ def test_the_reference_holds_the_defaults() -> None:
     assert to_dict(from_dict(table)) == to_dict(from_dict(required | {"optimizer": "adam"}))
 
 
-def test_the_reference_names_every_key() -> None:
+def test_reference_names_every_key() -> None:
     sections = re.split(r"^\[(\w+)\]", REFERENCE.read_text(), flags=re.MULTILINE)[1:]
     named = {
         name: set(re.findall(r"^(?:# )?(\w+) = ", text, flags=re.MULTILINE))

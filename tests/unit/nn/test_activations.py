@@ -94,8 +94,8 @@ def test_softmax_gradients_are_products_with_the_full_jacobian() -> None:
 
 
 @pytest.mark.parametrize("layer", [Softmax(), LogSoftmax()], ids=repr)
-def test_normalising_needs_an_axis(layer: Softmax | LogSoftmax) -> None:
-    with pytest.raises(ValueError, match=r"normalises over the last axis.*shape \(\)"):
+def test_softmax_rejects_scalar_samples(layer: Softmax | LogSoftmax) -> None:
+    with pytest.raises(ValueError, match=r"normalizes over the last axis.*shape \(\)"):
         layer.out_shape(())
 
 

@@ -21,7 +21,7 @@ def run(layer: Layer, x: Array, dy: Array | None = None) -> tuple[Array, Array]:
 
 
 @pytest.mark.parametrize("size", SIZES, ids=str)
-def test_windows_are_those_of_the_definition(size: tuple[int, int]) -> None:
+def test_windows_match_the_definition(size: tuple[int, int]) -> None:
     x = RNG.standard_normal((2, 7, 5, 3))
     mean, largest = run(AdaptiveAvgPool2D(size), x)[0], run(AdaptiveMaxPool2D(size), x)[0]
     for i, j in np.ndindex(size):
@@ -33,7 +33,7 @@ def test_windows_are_those_of_the_definition(size: tuple[int, int]) -> None:
 
 @pytest.mark.parametrize("size", SIZES, ids=str)
 @pytest.mark.parametrize("kind", ["avg", "max"])
-def test_against_torch(size: tuple[int, int], kind: str) -> None:
+def test_matches_torch(size: tuple[int, int], kind: str) -> None:
     torch = pytest.importorskip("torch")
     x = RNG.integers(-2, 2, (2, 7, 5, 3)).astype(np.float64)  # many ties
     tx = torch.tensor(channels_first(x), requires_grad=True)
@@ -45,7 +45,7 @@ def test_against_torch(size: tuple[int, int], kind: str) -> None:
     np.testing.assert_allclose(dx, channels_last(expected.numpy()), rtol=1e-12, atol=1e-12)
 
 
-def test_over_sequences() -> None:
+def test_adaptive_pooling_handles_sequences() -> None:
     x = np.array([[[3.0, 0], [1, 4], [2, 2], [8, 8], [0, 1]]])
     y, dx = run(AdaptiveMaxPool1D(2), x)
     assert y.tolist() == [[[3, 4], [8, 8]]]

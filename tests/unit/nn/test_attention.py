@@ -31,7 +31,7 @@ N, T, D = 3, 6, 8
 
 @pytest.fixture(params=["one-block", "many-blocks"])
 def blocks(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """All samples in one block, or one in each."""
+    """Run each test with the default kernel block size and with tiny blocks."""
     if request.param == "many-blocks":
         monkeypatch.setattr(kernels, "BLOCK_ELEMENTS", 8)
 
@@ -52,7 +52,7 @@ def run(layer: Layer, p: dict[str, Any], x: Array, dy: Array) -> tuple[Array, Ar
 
 
 def by_loops(layer: MultiHeadAttention, p: dict[str, Array], x: Array, keep: Array) -> Array:
-    """One sample, head and query at a time."""
+    """Reference attention that loops over samples, heads and queries."""
     d = D // layer.heads
     y = np.empty_like(x)
     for n in range(len(x)):
@@ -72,7 +72,7 @@ def by_loops(layer: MultiHeadAttention, p: dict[str, Array], x: Array, keep: Arr
 @pytest.mark.parametrize("causal", [True, False])
 @pytest.mark.parametrize("masked", [True, False])
 @pytest.mark.usefixtures("blocks")
-def test_attention_is_its_definition(heads: int, causal: bool, masked: bool) -> None:
+def test_attention_matches_definition(heads: int, causal: bool, masked: bool) -> None:
     layer = MultiHeadAttention(heads, causal, 9.0 if masked else None)
     p, x, keep = subject(layer), RNG.standard_normal((N, T, D)), np.ones((N, T), bool)
     if masked:
@@ -87,7 +87,7 @@ def test_attention_is_its_definition(heads: int, causal: bool, masked: bool) -> 
 @pytest.mark.parametrize("causal", [True, False])
 @pytest.mark.parametrize("masked", [True, False])
 @pytest.mark.usefixtures("blocks")
-def test_gradients_against_torch(causal: bool, masked: bool) -> None:
+def test_gradients_match_torch(causal: bool, masked: bool) -> None:
     torch = pytest.importorskip("torch")
     layer = MultiHeadAttention(2, causal, 9.0 if masked else None)
     p, x, dy = subject(layer), RNG.standard_normal((N, T, D)), RNG.standard_normal((N, T, D))
@@ -111,13 +111,13 @@ def test_gradients_against_torch(causal: bool, masked: bool) -> None:
 
 
 def in_thirds(p: dict[str, Any]) -> dict[str, Array]:
-    """The parameters of CrossAttention as those of MultiHeadAttention."""
+    """Convert CrossAttention parameters to the MultiHeadAttention layout."""
     W, b = np.concatenate([p["Wq"], p["W"]], axis=1), np.concatenate([p["bq"], p["b"]])
     return {"W": W, "b": b, "Wo": p["Wo"], "bo": p["bo"]}
 
 
 @pytest.mark.usefixtures("blocks")
-def test_attention_to_another_sequence_is_that_to_the_later_steps() -> None:
+def test_cross_attention_equals_masked_self_attention() -> None:
     """Self-attention over both sequences, where only steps of the second may be looked at."""
     layer, keep = CrossAttention(2, queries=2), np.ones((N, T), bool)
     p, x = subject(layer), RNG.standard_normal((N, T, D))
@@ -127,7 +127,7 @@ def test_attention_to_another_sequence_is_that_to_the_later_steps() -> None:
 
 
 @pytest.mark.parametrize("masked", [True, False])
-def test_attention_to_another_sequence_against_torch(masked: bool) -> None:
+def test_cross_attention_matches_torch(masked: bool) -> None:
     torch = pytest.importorskip("torch")
     layer = CrossAttention(2, queries=2, mask_value=9.0 if masked else None)
     p, x, dy = subject(layer), RNG.standard_normal((N, T, D)), RNG.standard_normal((N, 2, D))
@@ -150,7 +150,7 @@ def test_attention_to_another_sequence_against_torch(masked: bool) -> None:
         np.testing.assert_allclose(in_thirds(g)[ours], theirs[name].grad.numpy().T, rtol=1e-9, atol=1e-10)
 
 
-def test_a_graph_brings_two_sequences_together() -> None:
+def test_graph_appends_sequences_for_cross_attention() -> None:
     inputs = [Input("question", (2, D)), Input("text", (T, D))]
     graph = Graph([Node("answer", ("question", "text"), CrossAttention(2, 2), merge="append")], "answer", inputs)
     p, x = subject(CrossAttention(2, 2)), RNG.standard_normal((N, (2 + T) * D))
@@ -162,14 +162,14 @@ def test_a_graph_brings_two_sequences_together() -> None:
 
 
 @pytest.mark.parametrize("in_shape", [(2, 8), (6, 7)])
-def test_queries_need_something_to_attend_to(in_shape: tuple[int, int]) -> None:
+def test_cross_attention_requires_context_steps(in_shape: tuple[int, int]) -> None:
     with pytest.raises(ValueError, match=r"CrossAttention\(heads=2, queries=2\) needs more steps than queries"):
         CrossAttention(2, 2).out_shape(in_shape)
 
 
 @pytest.mark.parametrize("pre_norm", [True, False])
 @pytest.mark.parametrize("activation", ["gelu", "relu"])
-def test_block_against_torch(pre_norm: bool, activation: str) -> None:
+def test_block_matches_torch(pre_norm: bool, activation: str) -> None:
     torch = pytest.importorskip("torch")
     options = {} if activation == "gelu" else {"activation": ReLU()}
     layer = TransformerBlock(2, 5, pre_norm=pre_norm, **options)
@@ -222,7 +222,7 @@ MASKED = {
 
 
 @pytest.mark.parametrize("layer", MASKED.values(), ids=MASKED)
-def test_steps_after_the_end_are_as_if_absent(layer: Layer) -> None:
+def test_padding_steps_are_ignored(layer: Layer) -> None:
     p, x, dy = subject(layer), RNG.standard_normal((N, T, D)), RNG.standard_normal((N, T, D))
     keep = np.arange(T) < np.array([[6], [4], [1]])
     x[~keep] = 9
@@ -256,7 +256,7 @@ def test_causal_attention_does_not_look_ahead(layer: Layer) -> None:
     assert not np.isclose(before[:, 4:], after[:, 4:]).all(axis=2).any()
 
 
-def test_dropout_acts_on_what_is_added() -> None:
+def test_dropout_applies_only_to_residual_branches() -> None:
     x = RNG.standard_normal((N, T, D))
     everything = TransformerBlock(2, dropout=1.0)
     p = subject(everything)
@@ -272,7 +272,7 @@ def test_large_scores_do_not_overflow() -> None:
     assert np.isfinite(y).all()
 
 
-def test_positions_by_formula() -> None:
+def test_positional_encoding_matches_formula() -> None:
     y, _ = PositionalEncoding().forward({}, np.zeros((1, 50, 5)), Ctx())
     for t, i in np.ndindex(50, 5):
         angle = t / 10_000 ** (2 * (i // 2) / 5)
@@ -302,15 +302,15 @@ def test_learned_positions_are_added_and_learn() -> None:
             r"\(N, T, 8\)",
         ),
         (lambda: TransformerBlock(2, hidden=0), "hidden must be an integer of at least 1"),
-        (lambda: TransformerBlock(2, dropout=2), "the rate is a probability"),
+        (lambda: TransformerBlock(2, dropout=2), "the rate must be a probability"),
         (lambda: TransformerBlock(2, activation="gelu"), r"activation='gelu'\): must be a layer"),
     ],
 )
-def test_refusals(make: Any, message: str) -> None:
+def test_invalid_arguments_are_rejected(make: Any, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         make()
 
 
-def test_multiply_adds() -> None:
+def test_multiply_adds_are_counted() -> None:
     assert MultiHeadAttention(2).madds((T, D)) == T * D * 4 * D + 2 * T * T * D
     assert TransformerBlock(2).madds((T, D)) == T * D * 12 * D + 2 * T * T * D

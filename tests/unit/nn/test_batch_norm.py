@@ -21,7 +21,7 @@ each_shape = pytest.mark.parametrize("shape", SHAPES, ids=str)
 
 @pytest.fixture(params=["one-block", "many-blocks"])
 def blocks(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Everything in one block, or one folded row a block."""
+    """Run each test with the default kernel block size and with tiny blocks."""
     if request.param == "many-blocks":
         monkeypatch.setattr(norm, "BLOCK_ELEMENTS", 1)
 
@@ -51,7 +51,7 @@ def channel_axes(x: Array) -> tuple[int, ...]:
 @each_shape
 @pytest.mark.parametrize("affine", [True, False])
 @pytest.mark.usefixtures("blocks")
-def test_training_is_its_formula(shape: tuple[int, ...], affine: bool) -> None:
+def test_training_matches_formula(shape: tuple[int, ...], affine: bool) -> None:
     x, p = 3 + 2 * RNG.standard_normal(shape), params(shape[-1], affine)
     axes = channel_axes(x)
     y = run(BatchNorm(eps=1e-3, affine=affine), p, x, x).y
@@ -80,7 +80,7 @@ def test_training_gradient_goes_through_the_statistics(shape: tuple[int, ...], a
 
 
 @each_shape
-def test_training_against_torch(shape: tuple[int, ...]) -> None:
+def test_training_matches_torch(shape: tuple[int, ...]) -> None:
     torch = pytest.importorskip("torch")
     x, dy, p = RNG.standard_normal(shape), RNG.standard_normal(shape), params(shape[-1])
     flat = (-1, shape[-1])
@@ -99,7 +99,7 @@ def test_training_against_torch(shape: tuple[int, ...]) -> None:
 
 
 @pytest.mark.parametrize("affine", [True, False])
-def test_evaluation_against_onnxruntime(affine: bool) -> None:
+def test_evaluation_matches_onnxruntime(affine: bool) -> None:
     x, p = RNG.standard_normal((3, 4, 5, 6)).astype(np.float32), params(6, affine, np.float32)
     dy = RNG.standard_normal(x.shape).astype(np.float32)
     got = run(BatchNorm(eps=1e-3, affine=affine), p, x, dy, train=False)
@@ -115,7 +115,7 @@ def test_evaluation_against_onnxruntime(affine: bool) -> None:
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9, 1.0])
-def test_running_statistics_keep_the_share_momentum(momentum: float) -> None:
+def test_momentum_is_fraction_of_running_statistics_kept(momentum: float) -> None:
     x, p = RNG.standard_normal((5, 2, 2, 3)), params(3)
     before = {name: a.copy() for name, a in p.items()}
     g = run(BatchNorm(momentum=momentum), p, x, x).g
@@ -131,7 +131,7 @@ def test_evaluation_keeps_the_running_statistics() -> None:
     np.testing.assert_allclose([g["mean"], g["var"]], [5 * p["mean"], 5 * p["var"]], rtol=1e-15)
 
 
-def test_one_value_a_channel_stays_finite() -> None:
+def test_single_value_per_channel_stays_finite() -> None:
     x, p = RNG.standard_normal((1, 4)), params(4)
     got = run(BatchNorm(momentum=0.75), p, x, np.ones((1, 4)))
     np.testing.assert_allclose(got.y, p["beta"][None], rtol=1e-12)
@@ -143,7 +143,7 @@ def test_one_value_a_channel_stays_finite() -> None:
 
 
 @pytest.mark.parametrize("train", [True, False])
-def test_no_rows_change_nothing(train: bool) -> None:
+def test_zero_rows_change_nothing(train: bool) -> None:
     got = run(BatchNorm(), params(3), np.empty((0, 2, 3)), np.empty((0, 2, 3)), train)
     assert (got.y.shape, got.dx.shape) == ((0, 2, 3), (0, 2, 3))
     assert not any(a.any() for a in got.g.values())
@@ -159,7 +159,7 @@ def test_strides_do_not_matter(view: str) -> None:
 
 
 @pytest.mark.parametrize("mean", [0.0, 1e4])
-def test_a_small_variance_beside_a_large_mean_survives_in_float32(mean: float) -> None:
+def test_small_variance_beside_a_large_mean_survives_in_float32(mean: float) -> None:
     x = (mean + RNG.standard_normal((50, 16, 16, 3))).astype(np.float32)
     got_mean, got_var = mean_var(moment_sums(x), x.size // 3)
     np.testing.assert_allclose(got_mean, x.astype(np.float64).mean((0, 1, 2)), rtol=1e-6, atol=1e-6)
@@ -194,7 +194,7 @@ def test_channel_sum(shape: tuple[int, ...], dtype: Any) -> None:
     assert channel_sum(x[:0]).tolist() == [0] * shape[-1]
 
 
-def test_parameters() -> None:
+def test_parameter_specs_are_declared() -> None:
     specs = BatchNorm().specs((4, 4, 3))
     assert {name: (spec.shape, spec.trainable) for name, spec in specs.items()} == {
         "gamma": ((3,), True),
@@ -214,7 +214,7 @@ def test_parameters() -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"momentum": -0.1}, r"momentum=-0.1\): the share"),
+        ({"momentum": -0.1}, r"momentum=-0.1\): momentum must"),
         ({"momentum": 1.5}, r"in \[0, 1\]"),
         ({"momentum": float("nan")}, "momentum=nan"),
         ({"eps": 0}, r"eps=0\): eps must be finite and above 0"),

@@ -65,7 +65,7 @@ def test_recomputation_changes_nothing(net: Layer, checkpointed: Layer, in_shape
         assert np.array_equal(a, b)
 
 
-def test_a_cache_serves_more_than_one_backward_pass() -> None:
+def test_cache_serves_more_than_one_backward_pass() -> None:
     layer, x = Checkpointed(Dropout(0.5)), np.ones((2, 50))
     y, cache = layer.forward({}, x, Ctx(train=True, rng=np.random.default_rng(0)))
     for _ in range(2):
@@ -88,13 +88,13 @@ def test_only_the_input_is_kept() -> None:
     assert held[Checkpointed] < 1.5  # the output itself
 
 
-def test_names_and_cost_are_those_of_the_block() -> None:
+def test_names_and_cost_match_the_block() -> None:
     layer = Checkpointed(Dense(3))
     assert list(layer.specs((4,))) == ["block/W", "block/b"]
     assert layer.madds((4,)) == 12
 
 
-def test_folding_looks_inside() -> None:
+def test_folding_recurses_into_block() -> None:
     net = Sequential([Checkpointed(Sequential([Dense(3), BatchNorm()])), ReLU()])
     model = Model(net, MSE(), (4,))
     values, x = 0.5 + RNG.random(model.layout.size), RNG.standard_normal((5, 4))
@@ -104,6 +104,6 @@ def test_folding_looks_inside() -> None:
 
 
 @pytest.mark.parametrize("block", [[Dense(3)], Dense, None])
-def test_a_block_is_one_layer(block: Any) -> None:
+def test_block_must_be_single_layer(block: Any) -> None:
     with pytest.raises(ValueError, match=r"Checkpointed takes one layer; got .*Sequential\(\[...\]\)"):
         Checkpointed(block)

@@ -1,4 +1,4 @@
-"""Class weights by label: as they stand in the data, in a configuration, or balanced."""
+"""Class weights given by label, in a configuration, or as "balanced"."""
 
 from __future__ import annotations
 
@@ -37,22 +37,22 @@ def weights(given: Any, classes: Any, counts: Any = None) -> Any:
         (None, (3, 7), None),
     ],
 )
-def test_weights_go_to_their_labels(given: Any, classes: tuple[Any, ...], expected: tuple[float, ...] | None) -> None:
+def test_weights_are_matched_by_label(given: Any, classes: tuple[Any, ...], expected: tuple[float, ...] | None) -> None:
     assert weights(given, classes) == expected
 
 
 @pytest.mark.parametrize(
     ("given", "classes", "message"),
     [
-        ({0: 1, 1: 5}, (1, 2), r"weighs the label 0, which is none of the classes 1, 2"),
-        ({"0": 1, "x": 5}, (0, 1), r"weighs the label 'x', which is none of the classes 0, 1"),
+        ({0: 1, 1: 5}, (1, 2), r"has a weight for 0, which is not one of the classes 1, 2"),
+        ({"0": 1, "x": 5}, (0, 1), r"has a weight for 'x', which is not one of the classes 0, 1"),
         ({1: 5}, (0, 1, 2), r"needs a weight for each class; it has none for 0, 2"),
-        ({1: 5}, ("1", "2"), r"weighs the label 1, which is none of the classes '1', '2'"),
-        ({1: 5, "1": 2, 0: 1}, (0, 1), r"weighs the label 1 twice"),
-        ("balanced", (0, 1), r"needs to know how many rows each class has"),
+        ({1: 5}, ("1", "2"), r"has a weight for 1, which is not one of the classes '1', '2'"),
+        ({1: 5, "1": 2, 0: 1}, (0, 1), r"two weights for the label 1"),
+        ("balanced", (0, 1), r"needs the number of rows per class"),
     ],
 )
-def test_labels_that_do_not_fit_are_named(given: Any, classes: tuple[Any, ...], message: str) -> None:
+def test_mismatched_labels_are_reported(given: Any, classes: tuple[Any, ...], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         weights(given, classes)
 
@@ -68,7 +68,7 @@ def test_balanced_weights_are_n_over_k_n_k() -> None:
     assert weights("balanced", (0, 1, 2), (30, 0, 10)) == pytest.approx((40 / 60, 0, 40 / 20))  # 1 has no rows
 
 
-def test_without_labels_the_indices_are_meant() -> None:
+def test_keys_are_class_indices_without_labels() -> None:
     z, y = RNG.standard_normal((6, 3)), np.array([0, 1, 2, 1, 0, 2])
     by_index, plain = (SoftmaxCrossEntropy(class_weights=w) for w in ({2: 3.0, 0: 1.0, 1: 5.0}, (1.0, 5.0, 3.0)))
     for got, expected in zip(by_index(z, y, None), plain(z, y, None), strict=True):
@@ -80,7 +80,7 @@ def test_without_labels_the_indices_are_meant() -> None:
 
 
 @pytest.mark.parametrize("given", [{"a": 1.0, "b": 5.0}, "balanced"])
-def test_a_loss_that_names_labels_is_a_value_and_data(given: Any) -> None:
+def test_loss_with_label_weights_is_serializable(given: Any) -> None:
     loss = SoftmaxCrossEntropy(class_weights=given)
     assert pickle.loads(pickle.dumps(loss)) == loss
     assert hash(loss) == hash(SoftmaxCrossEntropy(class_weights=given))
@@ -96,7 +96,7 @@ def test_a_loss_that_names_labels_is_a_value_and_data(given: Any) -> None:
         ("balanced", "balanced"),
     ],
 )
-def test_a_configuration_names_labels(given: Any, expected: Any) -> None:
+def test_config_accepts_weights_by_label(given: Any, expected: Any) -> None:
     tables = {
         "data": {"train": "x.csv", "features": ["x"], "label": "y"},
         "model": {"name": "mlp"},
@@ -106,8 +106,8 @@ def test_a_configuration_names_labels(given: Any, expected: Any) -> None:
 
 
 @pytest.mark.parametrize("labels", [(1, 2), ("ham", "spam")])
-def test_fit_weighs_the_labels_of_the_data(labels: tuple[Any, Any]) -> None:
-    """Where the features say nothing, the predicted shares are those of the weighted labels."""
+def test_fit_applies_class_weights(labels: tuple[Any, Any]) -> None:
+    """With uninformative features, the predictions equal the weighted label frequencies."""
     y = [labels[i % 4 == 0] for i in range(400)]  # 3 of 4 are labels[0]
     table = pa.table({"x": np.zeros(400), "y": y})
     spec, net = sparkdl.DataSpec(features=("x",), label="y"), sparkdl.nn.Dense(2)
@@ -116,5 +116,5 @@ def test_fit_weighs_the_labels_of_the_data(labels: tuple[Any, Any]) -> None:
     model = sparkdl.fit(table, net, spec, loss=loss, training=training, optimizer=optimizer, workers=2)
     assert model.model.predict(model.params, np.zeros((1, 1), np.float32))[0] == pytest.approx([1 / 3, 2 / 3], abs=0.05)
     assert model.model.loss.class_weights == (1.0, 6.0)
-    with pytest.raises(sparkdl.errors.ConfigError, match=r"weighs the label 0, which is none of the classes"):
+    with pytest.raises(sparkdl.errors.ConfigError, match=r"has a weight for 0, which is not one of the classes"):
         sparkdl.fit(table, net, spec, loss=SoftmaxCrossEntropy(class_weights={0: 1.0, 1: 6.0}), workers=1)

@@ -1,4 +1,4 @@
-"""Layers and losses as data: what is written, what is refused, and that data runs nothing."""
+"""Encoding and decoding of layers and losses, including custom classes."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from sparkdl.versions import tomllib
 
 @dataclass(frozen=True)
 class Scale(Layer):
-    """y = factor x; a layer of a user's own."""
+    """A custom layer: y = factor * x."""
 
     factor: float = 1.0
     notes: tuple[str, ...] = field(default_factory=tuple)
@@ -51,7 +51,7 @@ class Scale(Layer):
         return self.factor * dy
 
 
-def test_only_what_differs_from_the_default_is_written() -> None:
+def test_default_fields_are_omitted() -> None:
     assert encode(ReLU()) == {"kind": "relu"}
     assert encode(Dropout(0.5)) == {"kind": "dropout"}
     assert encode(Dense(3, bias=False, init=HeNormal())) == {
@@ -82,7 +82,7 @@ def test_nested_layers_and_initializers_are_written_in_full() -> None:
     assert decode_layer(json.loads(json.dumps(encode(net)))) == net
 
 
-def test_toml_is_read_alike() -> None:
+def test_layers_decode_from_toml() -> None:
     text = """
     kind = "sequential"
     layers = [
@@ -126,12 +126,12 @@ def test_numpy_scalars_become_plain_numbers() -> None:
         (None, "layer must be a name or a dict; got None"),
     ],
 )
-def test_refusals_name_the_place_and_the_nearest(data: object, message: str) -> None:
+def test_errors_give_location_and_suggestion(data: object, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         decode_layer(data)  # type: ignore[arg-type]
 
 
-def test_losses_are_another_family() -> None:
+def test_loss_kinds_are_separate_from_layer_kinds() -> None:
     assert decode_loss({"kind": "huber", "delta": 2.0}) == Huber(2.0)
     with pytest.raises(ValueError, match=r"loss: unknown kind 'relu'"):
         decode_loss({"kind": "relu"})
@@ -139,7 +139,7 @@ def test_losses_are_another_family() -> None:
         decode_loss({"kind": "softmax_crossentropy"})
 
 
-def test_classes_of_one_s_own_are_found_where_they_are_defined() -> None:
+def test_custom_class_is_found_in_its_module() -> None:
     net = Sequential([Scale(2.0, ("a",)), Scale()])
     data = json.loads(json.dumps(encode(net)))
     assert data["layers"] == [
@@ -150,8 +150,8 @@ def test_classes_of_one_s_own_are_found_where_they_are_defined() -> None:
     assert decode_layer({"kind": "__main__:Scale"}) == Scale()  # written in a notebook, and in a module since
 
 
-def test_a_class_of_one_s_own_may_be_called_like_another() -> None:
-    """Of a class that was defined again, as when a notebook's cell runs twice, the newest counts."""
+def test_custom_class_may_share_builtin_name() -> None:
+    """If a class is redefined, as by rerunning a notebook cell, the newest wins."""
 
     def define() -> type[Layer]:
         @dataclass(frozen=True)
@@ -176,7 +176,7 @@ def test_a_class_of_one_s_own_may_be_called_like_another() -> None:
     ],
     ids=str,
 )
-def test_a_class_that_the_session_does_not_know_is_named(data: dict[str, object], message: str) -> None:
+def test_undefined_custom_class_is_reported(data: dict[str, object], message: str) -> None:
     with pytest.raises(ValueError, match=message) as caught:
         decode_layer(data)
     assert "Import or define it before loading" in str(caught.value)
@@ -192,12 +192,12 @@ def test_a_class_that_the_session_does_not_know_is_named(data: dict[str, object]
     ],
     ids=["function", "array", "object", "number"],
 )
-def test_what_data_cannot_hold_is_refused(obj: object, message: str) -> None:
+def test_unserializable_values_are_rejected(obj: object, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         encode(obj)
 
 
-def test_a_loss_is_written_like_a_layer() -> None:
+def test_loss_is_written_like_a_layer() -> None:
     assert encode(MSE()) == {"kind": "mse"}
 
 

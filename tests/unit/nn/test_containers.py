@@ -1,4 +1,4 @@
-"""Containers: names, shapes, sums and joins by hand, errors, and where a profile's time is kept."""
+"""Container naming, shapes, outputs, errors and profiling."""
 
 from __future__ import annotations
 
@@ -91,14 +91,14 @@ def test_concat_joins_along_the_last_axis() -> None:
     assert g["dense_1"]["W"].tolist() == [[100], [200]]
 
 
-def test_residual_names_both_shapes() -> None:
+def test_residual_error_shows_both_shapes() -> None:
     with pytest.raises(ValueError, match=r"shape \(3,\) the body gives \(5,\), the shortcut \(3,\)"):
         Residual(Dense(5)).out_shape((3,))
     with pytest.raises(ValueError, match=r"the body gives \(5,\), the shortcut \(4,\)"):
         Residual(Dense(5), Dense(4)).out_shape((3,))
 
 
-def test_concat_names_its_branches_shapes() -> None:
+def test_concat_error_shows_branch_shapes() -> None:
     images = (4, 4, 1)
     flat = Sequential([Reduce(), Dense(2)])
     with pytest.raises(ValueError, match=r"they give \(4, 4, 1\), \(2,\)"):
@@ -133,7 +133,7 @@ class Reduce(Layer):
         (lambda: Concat([None]), "Concat accepts only Layer instances; got None"),
     ],
 )
-def test_only_layers_are_taken(make: type, message: str) -> None:
+def test_containers_reject_non_layers(make: type, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         make()
 
@@ -147,7 +147,7 @@ def test_lists_become_tuples_so_that_layers_are_values() -> None:
 
 
 class Recorder:
-    """A clock that writes down what opens and refuses spans within spans."""
+    """A profiler that records span names and rejects nested spans."""
 
     def __init__(self) -> None:
         self.names: list[str] = []
@@ -172,7 +172,7 @@ LEAVES = [
 ]
 
 
-def test_a_profile_sees_every_leaf_once_by_its_path() -> None:
+def test_profile_sees_every_leaf_once_by_its_path() -> None:
     model, clock = Model(NESTED, MSE(), (2,)), Recorder()
     params = model.init(np.random.default_rng(0))
     model.accumulate(params, np.zeros_like(params), np.ones((2, 2)), np.ones((2, 4)), None, Ctx(True, clock=clock))
@@ -181,7 +181,7 @@ def test_a_profile_sees_every_leaf_once_by_its_path() -> None:
     assert sorted(clock.names[at + 1 :]) == sorted(f"backward/{leaf}" for leaf in LEAVES)
 
 
-def test_a_net_of_one_leaf_is_profiled_too() -> None:
+def test_net_of_one_leaf_is_profiled_too() -> None:
     clock, layer = Recorder(), ReLU()
     y, cache = run_forward(layer, {}, np.ones((1, 1)), Ctx(clock=clock))
     run_backward(layer, {}, cache, y, {}, Ctx(clock=clock))
@@ -207,7 +207,7 @@ def test_deep_nesting_equals_its_unrolled_form() -> None:
 
 
 class Seen(Layer):
-    """y = x, and notes whether its input's gradient was wanted."""
+    """An identity layer that records whether its input gradient was requested."""
 
     def __init__(self, notes: list[bool], with_parameter: bool = False) -> None:
         self.notes, self.with_parameter = notes, with_parameter
@@ -227,7 +227,7 @@ class Seen(Layer):
 
 
 def wanted(make: Callable[[list[bool]], Layer]) -> list[bool]:
-    """What the layers saw in a training step of a model, in the order of the backward pass."""
+    """Run a training step and return what the `Seen` layers recorded, in backward order."""
     notes: list[bool] = []
     model = Model(make(notes), MSE(), (3,))
     vec = np.zeros(model.layout.size)
@@ -264,13 +264,13 @@ def wanted(make: Callable[[list[bool]], Layer]) -> list[bool]:
         ),
     ],
 )
-def test_the_input_gradient_is_made_only_where_it_is_wanted(
+def test_input_gradient_is_made_only_where_it_is_wanted(
     make: Callable[[list[bool]], Layer], expected: list[bool]
 ) -> None:
     assert wanted(make) == expected
 
 
-def test_the_first_convolution_makes_no_input_gradient(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_first_convolution_makes_no_input_gradient(monkeypatch: pytest.MonkeyPatch) -> None:
     made = []
     plain = ALGORITHMS["im2row"]
     seen = plain._replace(grad_data=lambda dy, *rest: made.append(dy.shape) or plain.grad_data(dy, *rest))
@@ -283,7 +283,7 @@ def test_the_first_convolution_makes_no_input_gradient(monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("before", [Conv2D(3, 3), BatchNorm(), None], ids=["conv", "norm", "first"])
-def test_a_relu_before_a_maximum_gives_what_it_gives_by_itself(before: Layer | None) -> None:
+def test_moving_relu_after_max_pool_preserves_results(before: Layer | None) -> None:
     """Some windows hold negative numbers alone: they give 0, and no gradient."""
     rng = np.random.default_rng(0)
     layers = [*([] if before is None else [before]), ReLU(), MaxPool2D(2), Flatten(), Dense(2)]

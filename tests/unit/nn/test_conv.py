@@ -19,14 +19,14 @@ RNG = np.random.default_rng(5)
 
 @pytest.fixture(params=["one-block", "many-blocks"])
 def blocks(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Everything in one block, or in blocks so small that they cut images."""
+    """Run each test with the default kernel block size and with tiny blocks."""
     if request.param == "many-blocks":
         monkeypatch.setattr(conv, "BLOCK_PIXELS", (1, 7))
 
 
 @each_case
 @pytest.mark.usefixtures("blocks")
-def test_forward_is_its_definition(case: Case) -> None:
+def test_forward_matches_definition(case: Case) -> None:
     x, W, _ = case.arrays()
     b = RNG.standard_normal(case.filters)
     expected = by_loops(x, W, case.win, case.groups)
@@ -50,7 +50,7 @@ def test_gradients_are_adjoints(case: Case) -> None:
 
 
 @each_case
-def test_gradients_against_torch(case: Case) -> None:
+def test_gradients_match_torch(case: Case) -> None:
     torch = pytest.importorskip("torch")
     x, W, dy = case.arrays()
     tx = torch.tensor(channels_first(x), requires_grad=True)
@@ -68,7 +68,7 @@ def test_gradients_against_torch(case: Case) -> None:
 
 
 @each_case
-def test_float32_against_onnxruntime(case: Case) -> None:
+def test_float32_matches_onnxruntime(case: Case) -> None:
     x, W, _ = case.arrays(dtype=np.float32)
     b = RNG.standard_normal(case.filters).astype(np.float32)
     (top, bottom), (left, right) = case.win.pads
@@ -101,7 +101,7 @@ def test_same_padding_is_same_upper(size: tuple[int, int], kernel: tuple[int, in
 
 
 @pytest.mark.parametrize(("padding", "expected"), [("same", [6, 12, 11]), ((0, 1), [3, 9, 15]), ("valid", [6, 12])])
-def test_stride_two_by_hand(padding: str | tuple[int, int], expected: list[int]) -> None:
+def test_stride_two_matches_worked_example(padding: str | tuple[int, int], expected: list[int]) -> None:
     x = np.arange(1.0, 7).reshape(1, 1, 6, 1)
     y, _ = Conv2D(1, (1, 3), stride=2, padding=padding).forward(
         {"W": np.ones((1, 3, 1, 1)), "b": np.zeros(1)}, x, Ctx()
@@ -120,7 +120,7 @@ def test_stride_two_by_hand(padding: str | tuple[int, int], expected: list[int])
         ([[1, 2], [3, 0]], ((1, 2), (3, 0))),
     ],
 )
-def test_padding_as_users_write_it(padding: object, pads: tuple[tuple[int, int], tuple[int, int]]) -> None:
+def test_all_padding_notations_are_accepted(padding: object, pads: tuple[tuple[int, int], tuple[int, int]]) -> None:
     assert resolve_padding(padding, (224, 224), (7, 7), (2, 2)) == pads  # type: ignore[arg-type]
 
 
@@ -138,7 +138,7 @@ def test_one_channel_is_a_correlation(groups: int) -> None:
         np.testing.assert_allclose(y[n, :, :, c], correlate2d(x[n, :, :, c], W[:, :, 0, c], "valid"), rtol=1e-12)
 
 
-def test_groups_are_convolutions_side_by_side() -> None:
+def test_grouped_convolution_equals_separate_convolutions() -> None:
     x, W, _ = CASES["groups"].arrays()
     win = CASES["groups"].win
     parts = [by_loops(x[..., 3 * k : 3 * k + 3], W[..., 2 * k : 2 * k + 2], win, 1) for k in range(2)]
@@ -152,7 +152,7 @@ def layer_and_params(bias: bool, dtype: type = np.float64) -> tuple[Conv2D, dict
 
 
 @pytest.mark.parametrize("bias", [True, False])
-def test_layer_adds_gradients_to_what_is_there(bias: bool) -> None:
+def test_backward_accumulates_gradients(bias: bool) -> None:
     layer, p = layer_and_params(bias)
     assert set(p) == ({"W", "b"} if bias else {"W"})
     x = RNG.standard_normal((2, 7, 6, 6))
@@ -179,7 +179,7 @@ def test_results_have_the_dtype_of_the_parameters(dtype: type) -> None:
     np.testing.assert_allclose(y, exact + p["b"], rtol=1e-4, atol=1e-2 if dtype == np.float32 else 1e-9)
 
 
-def test_an_empty_batch_gives_empty_results() -> None:
+def test_empty_batch_gives_empty_results() -> None:
     layer, p = layer_and_params(bias=True)
     g = {name: np.full_like(a, 7) for name, a in p.items()}
     y, cache = layer.forward(p, np.empty((0, 7, 6, 6)), Ctx(train=True))
@@ -188,7 +188,7 @@ def test_an_empty_batch_gives_empty_results() -> None:
     assert all((a == 7).all() for a in g.values())
 
 
-def test_padded_input_of_a_batch_never_exists(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_padded_batch_is_never_materialized(monkeypatch: pytest.MonkeyPatch) -> None:
     seen = []
     monkeypatch.setattr(conv, "patch", lambda x, *rest, take=conv.patch: seen.append(take(x, *rest)) or seen[-1])
     monkeypatch.setattr(conv, "BLOCK_PIXELS", (1, 64))

@@ -31,7 +31,7 @@ def params(layer: Layer, in_shape: tuple[int, ...], dtype: type = np.float64) ->
 
 
 def run(layer: Layer, p: dict[str, np.ndarray], x: np.ndarray, dy: np.ndarray | None = None) -> Any:
-    """y, or with dy (y, dx, gradients)."""
+    """Run a layer and return its output with any requested gradients."""
     y, cache = layer.forward(p, x, Ctx(train=True))
     if dy is None:
         return y
@@ -52,7 +52,7 @@ def test_padding_repeats_pixels_and_adds_up_their_gradients(mode: str, pads: Any
 
 
 @pytest.mark.parametrize(("mode", "most"), [("reflect", 3), ("circular", 4)])
-def test_padding_cannot_repeat_what_is_not_there(mode: str, most: int) -> None:
+def test_padding_larger_than_input_is_rejected(mode: str, most: int) -> None:
     Conv2D(1, 3, padding=((most, 0), (0, 0)), padding_mode=mode).out_shape((4, 5, 1))
     with pytest.raises(ValueError, match=rf"Conv2D: {mode} padding of 4 positions reaches {most} at most"):
         Conv2D(1, 3, padding=((most + 1, 0), (0, 0)), padding_mode=mode).out_shape((4, 5, 1))
@@ -60,13 +60,13 @@ def test_padding_cannot_repeat_what_is_not_there(mode: str, most: int) -> None:
 
 
 @pytest.mark.parametrize("layer", [Conv2D, Conv1D])
-def test_padding_modes_are_named(layer: type) -> None:
-    with pytest.raises(ValueError, match="padding_mode must be one of circular, reflect, replicate, zeros"):
+def test_unknown_padding_mode_is_rejected(layer: type) -> None:
+    with pytest.raises(ValueError, match="padding_mode must be one of 'zeros', 'reflect'"):
         layer(2, 3, padding_mode="mirror")
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_padding_modes_against_torch(mode: str) -> None:
+def test_padding_modes_matches_torch(mode: str) -> None:
     torch = pytest.importorskip("torch")
     layer = Conv2D(4, 3, stride=(1, 2), padding=(2, 1), groups=2, padding_mode=mode)
     x = RNG.standard_normal((3, 5, 6, 4))
@@ -108,7 +108,7 @@ def onnx_weights(W: np.ndarray, groups: int) -> np.ndarray:
 
 
 @pytest.mark.parametrize(("options", "attributes"), TRANSPOSED.values(), ids=TRANSPOSED)
-def test_transposed_against_onnxruntime(options: dict[str, Any], attributes: dict[str, Any]) -> None:
+def test_transposed_matches_onnxruntime(options: dict[str, Any], attributes: dict[str, Any]) -> None:
     layer = Conv2DTranspose(8, (3, 2), **options)
     x = RNG.standard_normal((2, 4, 5, 4)).astype(np.float32)
     p = params(layer, x.shape[1:], np.float32)
@@ -119,7 +119,7 @@ def test_transposed_against_onnxruntime(options: dict[str, Any], attributes: dic
     np.testing.assert_allclose(y, channels_last(expected), rtol=1e-4, atol=1e-5)
 
 
-def test_transposed_by_its_definition() -> None:
+def test_transposed_matches_definition() -> None:
     layer = Conv2DTranspose(2, 3, stride=2, padding=0, bias=False)
     x = RNG.standard_normal((1, 2, 3, 3))
     p = params(layer, x.shape[1:])
@@ -141,7 +141,7 @@ def test_transposed_by_its_definition() -> None:
     ],
     ids=["plain", "options"],
 )
-def test_transposed_over_sequences_against_torch(options: dict[str, Any], theirs: dict[str, Any]) -> None:
+def test_transposed_over_sequences_matches_torch(options: dict[str, Any], theirs: dict[str, Any]) -> None:
     torch = pytest.importorskip("torch")
     layer, x = Conv1DTranspose(6, 3, **options), RNG.standard_normal((2, 5, 4))
     p, groups = params(layer, (5, 4)), options.get("groups", 1)
@@ -159,7 +159,7 @@ def test_transposed_over_sequences_against_torch(options: dict[str, Any], theirs
     np.testing.assert_allclose(onnx_weights(g["W"][None], groups)[:, :, 0], dW.numpy(), rtol=1e-10, atol=1e-10)
 
 
-def test_transposed_over_sequences_by_its_definition() -> None:
+def test_transposed_over_sequences_matches_definition() -> None:
     layer, x = Conv1DTranspose(2, 3, stride=2, bias=False), RNG.standard_normal((1, 4, 3))
     p, wide = params(layer, (4, 3)), np.zeros((10, 2))
     for t in range(4):
@@ -218,7 +218,7 @@ def test_transposed_shapes_are_checked() -> None:
     ],
     ids=["same", "stride", "one-side", "causal", "groups"],
 )
-def test_conv1d_against_onnxruntime(options: dict[str, Any], attributes: dict[str, Any]) -> None:
+def test_conv1d_matches_onnxruntime(options: dict[str, Any], attributes: dict[str, Any]) -> None:
     layer = Conv1D(6, 3, **options)
     x = RNG.standard_normal((2, 9, 4)).astype(np.float32)
     p = params(layer, x.shape[1:], np.float32)
@@ -258,14 +258,14 @@ def test_causal_convolution_does_not_look_ahead() -> None:
     ],
     ids=["max", "max-ceil", "average", "average-of-padding"],
 )
-def test_pooling_of_sequences_against_onnxruntime(layer: Layer, op: str, attributes: dict[str, Any]) -> None:
+def test_pooling_of_sequences_matches_onnxruntime(layer: Layer, op: str, attributes: dict[str, Any]) -> None:
     x = RNG.standard_normal((3, 8, 2)).astype(np.float32)
     y = run(layer, {}, x)
     assert y.shape[1:] == layer.out_shape((8, 2))
     np.testing.assert_allclose(y.transpose(0, 2, 1), run_node(op, x.transpose(0, 2, 1), **attributes), rtol=1e-5)
 
 
-def test_an_overhanging_average_of_a_sequence_counts_what_it_covers() -> None:
+def test_partial_1d_window_averages_only_covered_steps() -> None:
     x = np.arange(1.0, 6).reshape(1, 5, 1)
     assert run(AvgPool1D(ceil_mode=True), {}, x).ravel().tolist() == [1.5, 3.5, 5.0]
 
@@ -309,7 +309,7 @@ def test_locally_connected_by_loops(options: dict[str, Any]) -> None:
     assert layer.madds(x.shape[1:]) == conv.madds(x.shape[1:])
 
 
-def test_locally_connected_filters_start_as_those_of_a_convolution() -> None:
+def test_locally_connected_init_matches_convolution() -> None:
     layer = LocallyConnected2D(50, 3)
     W = layer.specs((12, 12, 8))["W"]
     drawn = W.init(np.random.default_rng(0), W.shape)
@@ -319,7 +319,7 @@ def test_locally_connected_filters_start_as_those_of_a_convolution() -> None:
     assert list(fixed) == ["W"]
 
 
-def test_locally_connected_keeps_the_size_of_its_images() -> None:
+def test_locally_connected_rejects_other_image_sizes() -> None:
     layer = LocallyConnected2D(2, 3)
     with pytest.raises(ValueError, match="the size of the images is fixed"):
         layer.forward(params(layer, (5, 5, 1)), np.ones((1, 6, 5, 1)), Ctx())

@@ -8,7 +8,7 @@ import pytest
 from sparkdl.nn import Ctx, Dense, Dropout, Flatten
 
 
-def test_dense_by_hand() -> None:
+def test_dense_matches_worked_example() -> None:
     p = {"W": np.array([[1.0, 2.0], [3.0, 4.0]]), "b": np.array([10.0, 20.0])}
     g = {"W": np.ones((2, 2)), "b": np.ones(2)}
     y, cache = Dense(2).forward(p, np.array([[1.0, -1.0], [0.0, 2.0]]), Ctx())
@@ -40,7 +40,7 @@ def test_dense_without_bias_has_no_bias() -> None:
 
 
 @pytest.mark.parametrize("in_shape", [(), (4, 4, 1)])
-def test_dense_asks_for_flat_samples(in_shape: tuple[int, ...]) -> None:
+def test_dense_requires_flat_samples(in_shape: tuple[int, ...]) -> None:
     with pytest.raises(
         ValueError, match=r"Dense\(units=3\) expects samples of shape \(D,\), or sequences.*Flatten first\?"
     ):
@@ -48,18 +48,18 @@ def test_dense_asks_for_flat_samples(in_shape: tuple[int, ...]) -> None:
 
 
 @pytest.mark.parametrize("shape", [(5, 3), (5, 2, 2), (5,), (5, 2, 2, 4)])
-def test_dense_names_both_shapes(shape: tuple[int, ...]) -> None:
+def test_dense_error_shows_both_shapes(shape: tuple[int, ...]) -> None:
     with pytest.raises(ValueError, match=r"expects x of shape \(N, 4\) or \(N, T, 4\); got .*Flatten first\?"):
         Dense(3).forward({"W": np.ones((4, 3)), "b": np.ones(3)}, np.ones(shape), Ctx())
 
 
 @pytest.mark.parametrize("units", [0, -1, 2.5, "8", None])
-def test_dense_refuses_units(units: object) -> None:
+def test_dense_rejects_invalid_units(units: object) -> None:
     with pytest.raises(ValueError, match="units must be an integer of at least 1"):
         Dense(units)  # type: ignore[arg-type]
 
 
-def test_flatten_runs_the_last_axis_fastest() -> None:
+def test_flatten_is_row_major() -> None:
     x = np.arange(12).reshape(2, 3, 2)
     y, cache = Flatten().forward({}, x, Ctx())
     assert y.tolist() == [[0, 1, 2, 3, 4, 5], [6, 7, 8, 9, 10, 11]]
@@ -81,14 +81,14 @@ def test_dropout_scales_what_it_keeps(dtype: type) -> None:
     assert np.array_equal(Dropout(0.1).backward({}, cache, x, {}, Ctx()), y)
 
 
-def test_dropout_draws_anew_and_repeats_with_its_seed() -> None:
+def test_dropout_mask_varies_and_is_reproducible() -> None:
     x, ctx = np.ones((4, 50)), training()
     first, second = (Dropout().forward({}, x, ctx)[0] for _ in range(2))
     assert not np.array_equal(first, second)
     assert np.array_equal(first, Dropout().forward({}, x, training())[0])
 
 
-def test_dropout_at_its_ends() -> None:
+def test_dropout_handles_rates_zero_and_one() -> None:
     x = np.array([[1.0, -2.0, 3.0]])
     assert Dropout(0).forward({}, x, Ctx(train=True))[0] is x
     y, cache = Dropout(1).forward({}, x, training())
@@ -104,11 +104,11 @@ def test_dropout_is_the_identity_in_evaluation() -> None:
 
 
 @pytest.mark.parametrize("rate", [-0.1, 1.1, float("nan"), float("inf")])
-def test_dropout_refuses_rates(rate: float) -> None:
-    with pytest.raises(ValueError, match="the rate is a probability"):
+def test_dropout_rejects_invalid_rates(rate: float) -> None:
+    with pytest.raises(ValueError, match="the rate must be a probability"):
         Dropout(rate)
 
 
-def test_dropout_asks_for_a_generator() -> None:
+def test_dropout_requires_generator() -> None:
     with pytest.raises(ValueError, match=r"Dropout\(rate=0.5\) draws random numbers in training; pass Ctx"):
         Dropout().forward({}, np.ones((1, 1)), Ctx(train=True))

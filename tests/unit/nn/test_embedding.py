@@ -1,4 +1,4 @@
-"""Embedding: look-up by hand, repeated indices, padding, and what it refuses."""
+"""Embedding lookups, repeated indices, padding and invalid input."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_repeated_indices_add_up(dtype: type) -> None:
     assert not dx.any()
 
 
-def test_gradient_against_a_loop() -> None:
+def test_gradient_matches_a_loop() -> None:
     rng = np.random.default_rng(0)
     x, dy = rng.integers(0, 50, (8, 30)), rng.standard_normal((8, 30, 4))
     expected = np.zeros((50, 4))
@@ -58,8 +58,8 @@ def test_padding_is_zero_and_gets_no_gradient() -> None:
 
 
 @pytest.mark.parametrize("bad", [-1.0, 4.0, 0.5, np.nan, np.inf, -np.inf])
-def test_what_is_no_index_raises(bad: float) -> None:
-    with pytest.raises(ValueError, match=rf"takes integers in 0\.\.3; got {bad} \(1 of 3 are none\)"):
+def test_invalid_index_raises(bad: float) -> None:
+    with pytest.raises(ValueError, match=rf"takes integers in 0\.\.3; got {bad} \(1 of 3 are invalid\)"):
         Embedding(4, 3).forward({"E": TABLE}, np.array([1.0, bad, 2.0]), Ctx())
 
 
@@ -69,9 +69,9 @@ def test_integers_out_of_range_raise() -> None:
             Embedding(4, 3).forward({"E": TABLE}, np.array([bad]), Ctx())
 
 
-def test_float32_cannot_name_the_rows_of_a_huge_table() -> None:
+def test_float32_indices_are_rejected_for_huge_table() -> None:
     layer = Embedding(2**24 + 1, 1)
-    with pytest.raises(ValueError, match=r"float32 tells integers apart up to 2\^24 only"):
+    with pytest.raises(ValueError, match=r"float32 has exact integers up to 2\^24 only"):
         layer.forward({"E": np.zeros((4, 1))}, np.zeros(3, np.float32), Ctx())
     for dtype in (np.int32, np.float64):
         assert layer.forward({"E": np.zeros((4, 1))}, np.zeros(3, dtype), Ctx())[0].shape == (3, 1)
@@ -91,7 +91,7 @@ def test_options_are_checked(args: tuple[int, ...], message: str) -> None:
         Embedding(*args)
 
 
-def test_a_model_of_words_trains() -> None:
+def test_model_of_words_trains() -> None:
     model = Model(Sequential([Embedding(9, 4), Flatten(), Dense(1)]), MSE(), (5,))
     vec = model.init(np.random.default_rng(0))
     grad = np.zeros_like(vec)
@@ -101,7 +101,7 @@ def test_a_model_of_words_trains() -> None:
     assert rows.tolist() == [v in x for v in range(9)]
 
 
-def test_gradient_against_torch() -> None:
+def test_gradient_matches_torch() -> None:
     torch = pytest.importorskip("torch")
     rng = np.random.default_rng(3)
     x, dy = rng.integers(0, 6, (4, 7)), rng.standard_normal((4, 7, 2))

@@ -1,4 +1,4 @@
-"""Graphs: against the containers and by hand, shared layers, several inputs and outputs, refusals."""
+"""Graph merges, shared layers, multiple inputs and outputs, and validation."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ RNG = np.random.default_rng(91)
 
 
 def run(layer: Layer, vec: Array, x: Array, dy: Array | None = None) -> tuple[Array, Array, dict[str, Array]]:
-    """y, dx and gradients by name; dy of ones where none is given."""
+    """Run a layer and return its output with any requested gradients."""
     layout = Layout(layer.specs(x.shape[1:]))
     g = np.zeros(layout.size)
     y, cache = layer.forward(layout.tree(vec), x, Ctx(train=True))
@@ -50,7 +50,7 @@ def run(layer: Layer, vec: Array, x: Array, dy: Array | None = None) -> tuple[Ar
 
 
 def same(net: Layer, graph: Layer, in_shape: tuple[int, ...]) -> None:
-    """Both have the parameters in one order, and give the same."""
+    """Assert that two networks give equal results for the same parameter vector."""
     shapes = [list(Layout(layer.specs(in_shape)).shapes().values()) for layer in (net, graph)]
     assert shapes[0] == shapes[1]
     vec = RNG.standard_normal(Layout(net.specs(in_shape)).size)
@@ -63,19 +63,19 @@ def same(net: Layer, graph: Layer, in_shape: tuple[int, ...]) -> None:
     assert net.madds(in_shape) == graph.madds(in_shape)
 
 
-def test_a_chain_is_a_sequential() -> None:
+def test_linear_graph_equals_sequential() -> None:
     nodes = [Node("a", "input", Dense(4)), Node("b", "a", Tanh()), Node("c", "b", Dense(2))]
     same(Sequential([Dense(4), Tanh(), Dense(2)]), Graph(nodes, "c"), (3,))
 
 
-def test_a_sum_is_a_residual() -> None:
+def test_add_merge_equals_residual() -> None:
     body, shortcut = Sequential([Conv2D(3, 3), ReLU()]), Conv2D(3, 1)
     nodes = [Node("body", "input", body), Node("short", "input", shortcut), Node("y", ("body", "short"), merge="add")]
     same(Residual(body, shortcut), Graph(nodes, ["y"]), (5, 4, 2))
     same(Residual(body), Graph([nodes[0], Node("y", ("body", "input"), merge="add")], "y"), (5, 4, 3))
 
 
-def test_a_join_is_a_concat() -> None:
+def test_concat_merge_equals_concat_layer() -> None:
     nodes = [Node("a", "input", Dense(4)), Node("b", "input", Dense(2)), Node("y", ("a", "b"))]
     same(Concat([Dense(4), Dense(2)]), Graph(nodes, "y"), (3,))
 
@@ -90,7 +90,7 @@ def test_a_join_is_a_concat() -> None:
         ("multiply", [2 * 3 * 2.0], [2 * 2 * 3.0, 2 * 2.0]),
     ],
 )
-def test_merges_by_hand(merge: Any, value: list[float], slopes: list[float]) -> None:
+def test_merges_matches_worked_example(merge: Any, value: list[float], slopes: list[float]) -> None:
     inputs = [Input("a", (1,)), Input("b", (1,))]
     y, dx, _ = run(Graph([Node("y", ("a", "b", "a"), merge=merge)], "y", inputs), np.zeros(0), np.array([[2.0, 3.0]]))
     assert y.tolist() == [value]
@@ -116,7 +116,7 @@ SHARED = [
 PAIR = [Input("left", (1,)), Input("right", (1,))]
 
 
-def test_a_shared_layer_has_one_set_of_parameters() -> None:
+def test_shared_layer_has_one_set_of_parameters() -> None:
     graph = Graph(SHARED, "y", PAIR)
     assert list(graph.specs((2,))) == ["a/W"]
     y, dx, g = run(graph, np.array([3.0]), np.array([[5.0, 7.0]]))  # y = (3 * 5)(3 * 7)
@@ -129,7 +129,7 @@ def test_a_shared_layer_has_one_set_of_parameters() -> None:
 @pytest.mark.parametrize(
     "wrap", [lambda norm: norm, lambda norm: Sequential([Sequential([norm])])], ids=["leaf", "nested"]
 )
-def test_a_shared_buffer_becomes_the_mean_of_its_uses(wrap: Any) -> None:
+def test_shared_buffer_becomes_the_mean_of_its_uses(wrap: Any) -> None:
     nodes = [Node("a", "left", wrap(BatchNorm(0.5))), Node("b", "right", shares="a"), Node("y", ("a", "b"))]
     graph = Graph(nodes, "y", [Input("left", (2,)), Input("right", (2,))])
     layout, x = Layout(graph.specs((4,))), RNG.standard_normal((5, 4))
@@ -148,7 +148,7 @@ def test_dropout_of_a_shared_layer_is_drawn_for_each_use() -> None:
     assert not np.array_equal(y[:, :50], y[:, 50:])
 
 
-def test_a_model_of_twins_learns_what_is_close() -> None:
+def test_siamese_network_learns_similarity() -> None:
     code = Sequential([Dense(8), Tanh(), Dense(2)])
     nodes = [
         Node("a", "left", code),
@@ -169,7 +169,7 @@ def test_a_model_of_twins_learns_what_is_close() -> None:
     assert losses[-1] < 0.3 * losses[0]
 
 
-def test_values_live_no_longer_than_they_are_read() -> None:
+def test_activations_are_freed_after_last_use() -> None:
     nodes = [Node("v0", "input", Tanh())]
     nodes += [Node(f"v{i}", (f"v{i - 1}", "v0"), merge="add") for i in range(1, 20)]
     x = np.ones((64, 1024))
@@ -183,7 +183,7 @@ def test_values_live_no_longer_than_they_are_read() -> None:
     assert peak < 4.5
 
 
-def test_data_and_back() -> None:
+def test_graph_round_trips_through_codec() -> None:
     text = """
     kind = "graph"
     outputs = "y"
@@ -199,7 +199,7 @@ def test_data_and_back() -> None:
     assert decode_layer(json.loads(json.dumps(encode(graph)))) == graph
 
 
-def test_a_summary_counts_shared_parameters_once() -> None:
+def test_summary_counts_shared_parameters_once() -> None:
     text = summary(Model(Graph(SHARED, "y", PAIR), MSE(), (2,)))
     rows = {line.split("  ")[0]: line.split()[1:] for line in text.splitlines()}
     assert rows["a"][-2:] == ["1", "1"]
@@ -207,7 +207,7 @@ def test_a_summary_counts_shared_parameters_once() -> None:
     assert rows["total"] == ["1", "2"]
 
 
-def test_folding_looks_inside() -> None:
+def test_folding_recurses_into_nodes() -> None:
     nodes = [Node("a", "input", Sequential([Dense(3), BatchNorm()])), Node("y", ("a", "input"))]
     model = Model(Graph(nodes, "y"), MSE(), (4,))
     vec, x = 0.5 + RNG.random(model.layout.size), RNG.standard_normal((5, 4))
@@ -227,7 +227,7 @@ D3 = Node("a", "input", Dense(3))
         (lambda: Node("a", ()), "Node 'a' needs at least one input"),
         (
             lambda: Node("a", "x", merge="mean"),
-            "merge must be one of add, append, concat, divide, matmul, multiply, select, subtract",
+            "merge must be one of 'concat', 'append'",
         ),  # type: ignore[arg-type]
         (lambda: Node("a", "x", Dense(1), shares="b"), "give either a layer or the name"),
         (lambda: Node("a", "x", "dense"), "give either a layer or the name"),  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""Layers and losses of one's own: what a class still lacks is said in one sentence."""
+"""Errors for custom layers and losses that lack required methods."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Absolute(nn.Loss):
         raise NotImplementedError
 
 
-def test_what_is_missing_is_named() -> None:
+def test_missing_methods_are_listed() -> None:
     with pytest.raises(TypeError) as layer:
         Double()  # type: ignore[abstract]
     assert str(layer.value) == (
@@ -38,11 +38,11 @@ def test_what_is_missing_is_named() -> None:
     with pytest.raises(TypeError) as loss:
         Absolute(2.0)  # type: ignore[abstract]
     assert str(loss.value) == (
-        "Absolute lacks target = ..., def link(self, z), def check(self, out_shape, classes, target_shape): "
-        "define them as help(sparkdl.nn.Loss) says."
+        "Absolute lacks target = ..., def link(self, z), def check(self, out_shape, classes, target_shape). "
+        "See help(sparkdl.nn.Loss) for the interface."
     )
 
 
-def test_complete_ones_are_copied_and_pickled() -> None:
+def test_complete_classes_can_be_copied_and_pickled() -> None:
     for value in (nn.Dense(3), nn.Huber(2.0)):
         assert copy.deepcopy(value) == pickle.loads(pickle.dumps(value)) == value

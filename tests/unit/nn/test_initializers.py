@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from sparkdl.nn import initializers as init
-from sparkdl.nn.layers.tabular import _Rows
+from sparkdl.nn.layers.tabular import _CategoryInit
 
 DENSE, CONV = (300, 200), (3, 3, 40, 60)
 FANS = {DENSE: (300, 200), CONV: (3 * 3 * 40, 3 * 3 * 60)}
@@ -34,7 +34,7 @@ def draw(initializer: init.GlorotUniform, shape: tuple[int, ...], seed: int = 0)
     [(DENSE, FANS[DENSE]), (CONV, FANS[CONV]), ((7,), (1, 7)), ((), (1, 1)), ((0, 5), (1, 5))],
     ids=str,
 )
-def test_fans(shape: tuple[int, ...], expected: tuple[int, int]) -> None:
+def test_fan_in_and_fan_out_follow_shape(shape: tuple[int, ...], expected: tuple[int, int]) -> None:
     assert init.fans(shape) == expected
 
 
@@ -56,7 +56,7 @@ def test_uniform_draws_fill_their_interval(initializer: init.GlorotUniform) -> N
 
 
 @pytest.mark.parametrize("shape", [(8, 5), (5, 8), (6, 6), (3, 3, 2, 7), (1, 1, 2, 7)], ids=str)
-def test_orthogonal(shape: tuple[int, ...]) -> None:
+def test_orthogonal_gives_orthonormal_vectors(shape: tuple[int, ...]) -> None:
     a = draw(init.Orthogonal(gain=2.0), shape)
     assert a.shape == shape
     m = a.reshape(-1, shape[-1])
@@ -69,19 +69,19 @@ def test_orthogonal_draws_both_orientations() -> None:
     assert signs == {-1, 1}
 
 
-def test_orthogonal_refuses_vectors() -> None:
+def test_orthogonal_rejects_vectors() -> None:
     with pytest.raises(ValueError, match=r"Orthogonal\(\) needs a weight of 2 or more axes; got shape \(4,\)"):
         draw(init.Orthogonal(), (4,))
 
 
-def test_constants() -> None:
+def test_constant_initializers_fill_array() -> None:
     assert draw(init.Zeros(), (2, 2)).tolist() == [[0, 0], [0, 0]]
     assert draw(init.Ones(), (2,)).tolist() == [1, 1]
     assert draw(init.Constant(3), (2,)).tolist() == [3, 3]
 
 
 @pytest.mark.parametrize("std", [-1.0, float("nan"), float("inf")])
-def test_random_normal_refuses(std: float) -> None:
+def test_random_normal_rejects_invalid_std(std: float) -> None:
     with pytest.raises(ValueError, match="std must be finite and at least 0"):
         init.RandomNormal(std)
 
@@ -90,26 +90,26 @@ OTHERS = [init.Orthogonal(), init.Constant(1), init.Zeros(), init.Ones()]
 
 
 @pytest.mark.parametrize("initializer", [*VARIANCE, *OTHERS], ids=repr)
-def test_initializers_are_values(initializer: init.GlorotUniform) -> None:
+def test_initializers_compare_by_value(initializer: init.GlorotUniform) -> None:
     assert pickle.loads(pickle.dumps(initializer)) == initializer
     first, again = draw(initializer, (4, 3)), draw(initializer, (4, 3))
     assert first.dtype == np.float64
     assert np.array_equal(first, again)
 
 
-def test_weights_of_members_go_by_what_each_of_them_sees() -> None:
+def test_member_uniform_uses_per_member_fan_in() -> None:
     a = draw(init.MemberUniform(), (4, 25, 300))
     assert 0.19 < a.max() <= 0.2  # 1 / sqrt(25)
     assert -0.2 <= a.min() < -0.19
     assert set(draw(init.Signs(), (50,))) == {-1.0, 1.0}
 
 
-@pytest.mark.parametrize("initializer", [init.RandomNormal(0.5), _Rows(), init.GlorotUniform()])
-def test_a_table_drawn_in_pieces_has_the_same_bits(
+@pytest.mark.parametrize("initializer", [init.RandomNormal(0.5), _CategoryInit(), init.GlorotUniform()])
+def test_chunked_initialization_is_bitwise_identical(
     initializer: init.GlorotUniform, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     whole = draw(initializer, (11, 3), 1).astype(np.float32)
-    monkeypatch.setattr(init, "PIECE", 7)
+    monkeypatch.setattr(init, "CHUNK_SIZE", 7)
     found = np.empty((11, 3), np.float32)
     init.draw_into(found, initializer, np.random.default_rng(1))
     np.testing.assert_array_equal(found, whole)

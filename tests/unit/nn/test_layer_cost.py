@@ -1,4 +1,4 @@
-"""Closed forms of costs against plain loops that count what they do, and that compute what the layer computes."""
+"""Analytical layer costs, compared with reference loops that count their operations."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from sparkdl import nn
 from sparkdl.nn import Cost, Ctx, Layout
-from sparkdl.nn.cost import tree
+from sparkdl.nn.cost import reduction_depth
 from sparkdl.nn.zoo import ZOO
 from tests.catalogue import LAYERS, LayerCase
 from tests.support.counters import Counter, Number, dot, largest, numbers, sigmoid, together, total, values
@@ -28,7 +28,7 @@ def padded(x: Any, pads: Any) -> Any:
 
 
 def places(x: Any, kernel: Any, stride: Any = (1, 1), dilation: Any = (1, 1)) -> Any:
-    """(h, w) -> the window there, of a padded image."""
+    """Return the window of a padded image at each output position."""
     ends = [n - (k - 1) * d for n, k, d in zip(x.shape, kernel, dilation, strict=False)]
     rows, cols = (range(0, end, s) for end, s in zip(ends, stride, strict=True))
     return {
@@ -302,7 +302,7 @@ def graph(layer: Any, p: Any, x: Any) -> Any:
 
 def bilinear(layer: Any, p: Any, x: Any) -> Any:
     def enlarged(x: Any) -> Any:
-        """Twice as many rows, three quarters of one neighbour and one quarter of the other."""
+        """Double the rows by linear interpolation with weights 3/4 and 1/4."""
         y = []
         for i in range(2 * len(x)):
             near, far = i // 2, min(max(i // 2 + (1 if i % 2 else -1), 0), len(x) - 1)
@@ -375,7 +375,7 @@ def trees(p: Any, counter: Counter) -> Any:
 
 
 @pytest.mark.parametrize(("layer", "in_shape", "loop"), CASES, ids=[type(c[0]).__name__ for c in CASES])
-def test_operations_and_depth_are_those_of_a_plain_loop(layer: nn.Layer, in_shape: Any, loop: Loop) -> None:
+def test_operations_and_depth_match_a_plain_loop(layer: nn.Layer, in_shape: Any, loop: Loop) -> None:
     rng, counter = np.random.default_rng(0), Counter()
     layout = Layout(layer.specs(in_shape))
     vec = 0.5 + rng.random(layout.size)
@@ -387,7 +387,7 @@ def test_operations_and_depth_are_those_of_a_plain_loop(layer: nn.Layer, in_shap
 
 
 @pytest.mark.parametrize("case", LAYERS, ids=lambda case: case.id)
-def test_memory_is_that_of_what_layers_read_and_keep(case: LayerCase) -> None:
+def test_memory_cost_counts_activations_and_parameters(case: LayerCase) -> None:
     layer, cost = case.layer, case.layer.cost(case.in_shape)
     assert cost.parameters == Layout(layer.specs(case.in_shape)).size
     views = (nn.Flatten, nn.Reshape, nn.Permute, nn.Crop2D, nn.Dropout, nn.Expand, nn.Parameter, nn.Slice)
@@ -425,7 +425,7 @@ def test_costs_add_up() -> None:
 
 
 def test_depth_of_a_tree() -> None:
-    assert [tree(n) for n in (0, 1, 2, 3, 4, 5, 8, 9)] == [0, 0, 1, 2, 2, 3, 3, 4]
+    assert [reduction_depth(n) for n in (0, 1, 2, 3, 4, 5, 8, 9)] == [0, 0, 1, 2, 2, 3, 3, 4]
 
 
 GIGA = {
@@ -449,8 +449,8 @@ GIGA = {
 
 
 @pytest.mark.parametrize("name", GIGA)
-def test_multiply_adds_of_known_networks(name: str) -> None:
-    """10^9 of them: torchvision's tables, and Howard et al. 2017 for MobileNet. Strides and padding show here."""
+def test_multiply_adds_match_published_counts(name: str) -> None:
+    """Counts in billions, from torchvision and, for MobileNet, Howard et al. 2017."""
     side = 299 if name == "inception_v3" else 224
     madds = ZOO[name]((side, side, 3), 1000).madds((side, side, 3))
     assert madds / 1e9 == pytest.approx(GIGA[name], abs=0.0051)

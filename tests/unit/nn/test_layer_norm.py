@@ -39,7 +39,7 @@ RNG = np.random.default_rng(41)
 
 @pytest.fixture(params=["one-block", "many-blocks"])
 def blocks(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """All rows in one block, or one in each."""
+    """Run each test with the default kernel block size and with tiny blocks."""
     if request.param == "many-blocks":
         monkeypatch.setattr(kernels, "BLOCK_ELEMENTS", 8)
 
@@ -51,7 +51,7 @@ def params(layer: Layer, in_shape: tuple[int, ...], dtype: type = np.float64) ->
 @pytest.mark.parametrize("shape", [(5, 7), (2, 3, 7), (2, 3, 4, 7)], ids=str)
 @pytest.mark.parametrize("affine", [True, False])
 @pytest.mark.usefixtures("blocks")
-def test_layer_norm_is_its_definition(shape: tuple[int, ...], affine: bool) -> None:
+def test_layer_norm_matches_definition(shape: tuple[int, ...], affine: bool) -> None:
     layer, x = LayerNorm(eps=0.1, affine=affine), 3 + 2 * RNG.standard_normal(shape)
     p = params(layer, shape[1:])
     expected = (x - x.mean(-1, keepdims=True)) / np.sqrt(x.var(-1, keepdims=True) + 0.1)
@@ -59,7 +59,7 @@ def test_layer_norm_is_its_definition(shape: tuple[int, ...], affine: bool) -> N
     np.testing.assert_allclose(y, expected * p.get("gamma", 1) + p.get("beta", 0), rtol=1e-12, atol=1e-12)
 
 
-def test_layer_norm_against_onnxruntime() -> None:
+def test_layer_norm_matches_onnxruntime() -> None:
     x = RNG.standard_normal((4, 3, 9)).astype(np.float32)
     layer = LayerNorm(eps=1e-3)
     p = params(layer, (3, 9), np.float32)
@@ -70,7 +70,7 @@ def test_layer_norm_against_onnxruntime() -> None:
 @pytest.mark.parametrize("groups", [1, 2, 6])
 @pytest.mark.parametrize("affine", [True, False])
 @pytest.mark.usefixtures("blocks")
-def test_group_norm_is_its_definition(groups: int, affine: bool) -> None:
+def test_group_norm_matches_definition(groups: int, affine: bool) -> None:
     layer, x = GroupNorm(groups, eps=0.1, affine=affine), 3 + 2 * RNG.standard_normal((3, 4, 5, 6))
     p = params(layer, x.shape[1:])
     split = x.reshape(3, 20, groups, 6 // groups)
@@ -81,7 +81,7 @@ def test_group_norm_is_its_definition(groups: int, affine: bool) -> None:
     )
 
 
-def test_each_channel_a_group_is_onnx_instance_normalisation() -> None:
+def test_one_channel_per_group_matches_onnx_instance_norm() -> None:
     x, layer = RNG.standard_normal((2, 5, 4, 3)).astype(np.float32), GroupNorm(3, eps=1e-3)
     p = params(layer, (5, 4, 3), np.float32)
     expected = run_node("InstanceNormalization", channels_first(x), p["gamma"], p["beta"], epsilon=1e-3)
@@ -91,7 +91,7 @@ def test_each_channel_a_group_is_onnx_instance_normalisation() -> None:
 
 @pytest.mark.parametrize("groups", [None, 1, 2, 6])
 @pytest.mark.usefixtures("blocks")
-def test_gradients_against_torch(groups: int | None) -> None:
+def test_gradients_match_torch(groups: int | None) -> None:
     torch = pytest.importorskip("torch")
     x, dy = RNG.standard_normal((2, 3, 4, 5, 6))
     layer: Layer = LayerNorm() if groups is None else GroupNorm(groups)
@@ -112,7 +112,7 @@ def test_gradients_against_torch(groups: int | None) -> None:
 
 @pytest.mark.parametrize("affine", [True, False])
 @pytest.mark.usefixtures("blocks")
-def test_rms_norm_is_its_definition_and_torchs(affine: bool) -> None:
+def test_rms_norm_matches_definition_and_torchs(affine: bool) -> None:
     layer, (x, dy) = RMSNorm(eps=0.1, affine=affine), 3 + RNG.standard_normal((2, 3, 4, 6))
     p = params(layer, x.shape[1:])
     y, cache = layer.forward(p, x, Ctx())
@@ -129,7 +129,7 @@ def test_rms_norm_is_its_definition_and_torchs(affine: bool) -> None:
 
 
 @pytest.mark.parametrize("layer", [LayerNorm(), GroupNorm(1)], ids=repr)
-def test_a_small_variance_beside_a_large_mean_survives(layer: Layer) -> None:
+def test_small_variance_beside_a_large_mean_survives(layer: Layer) -> None:
     x = (1000 + RNG.standard_normal((4, 64))).astype(np.float32)
     y, _ = layer.forward({"gamma": np.ones(64, np.float32), "beta": np.zeros(64, np.float32)}, x, Ctx())
     wide = x.astype(np.float64)
@@ -137,7 +137,7 @@ def test_a_small_variance_beside_a_large_mean_survives(layer: Layer) -> None:
     np.testing.assert_allclose(y, expected, rtol=1e-3, atol=1e-3)
 
 
-def test_integers_are_normalised_too() -> None:
+def test_integers_are_normalized_too() -> None:
     x = RNG.integers(0, 255, (2, 3, 8)).astype(np.uint8)
     for layer in (LayerNorm(affine=False), GroupNorm(2, affine=False)):
         y, _ = layer.forward({}, x, Ctx())
@@ -159,7 +159,7 @@ def test_integers_are_normalised_too() -> None:
         ),
     ],
 )
-def test_refusals(make: Any, message: str) -> None:
+def test_invalid_arguments_are_rejected(make: Any, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         make()
 
@@ -212,7 +212,7 @@ def test_folding_keeps_the_dtype() -> None:
     assert for_inference(model, vec.astype(np.float32))[1].dtype == np.float32
 
 
-def test_members_of_an_ensemble_become_layers_side_by_side() -> None:
+def test_ensemble_members_fold_into_wide_dense_layer() -> None:
     net = Sequential([Members(3), Dense(4), ReLU(), MemberDense(2)])
     model = Model(net, MemberMean(SoftmaxCrossEntropy()), (5,))
     vec, x = model.init(np.random.default_rng(0), np.float64), RNG.standard_normal((6, 5))

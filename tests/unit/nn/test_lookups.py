@@ -1,4 +1,4 @@
-"""Which entries of a sample name rows of a table, and nothing else."""
+"""Detection of input positions that are used only as embedding indices."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ NETS = ("wide_deep", "deepfm", "dcn_v2", "dlrm", "ft_transformer", "tabular", "l
 
 
 @pytest.mark.parametrize("name", NETS)
-def test_rows_may_be_numbered_anew(name: str) -> None:
-    """A net gives the same for other numbers of the rows, if its tables have them in the same order; row 0 stays."""
+def test_renumbering_embedding_rows_preserves_output(name: str) -> None:
+    """Indices and table rows are permuted together, except row 0."""
     rng = np.random.default_rng(0)
     net: Layer = ZOO[name](SHAPE, 2)
     loss = SoftmaxCrossEntropy()
@@ -36,7 +36,7 @@ def test_rows_may_be_numbered_anew(name: str) -> None:
     np.testing.assert_allclose(model.outputs(params, other), expected, rtol=1e-12)
 
 
-def test_entries_that_are_also_values_are_no_indices() -> None:
+def test_positions_also_used_as_values_are_excluded() -> None:
     embedding = Node("vectors", "row", Sequential([Take(0, [0]), Embedding(5, 2), Flatten()]))
     both = Graph([embedding, Node("out", ("vectors", "row"), Dense(1))], "out", [Input("row", (2,))])
     assert table_lookups(both, (2,)) == {}

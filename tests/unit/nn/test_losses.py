@@ -1,4 +1,4 @@
-"""Losses against closed forms, PyTorch where it is installed, and the corners that lose others their numbers."""
+"""Losses compared with closed forms and PyTorch, including numerical edge cases."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_cross_entropy_of_equal_logits_is_log_k() -> None:
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
-def test_a_certain_and_wrong_prediction_has_a_finite_loss(dtype: type) -> None:
+def test_certain_and_wrong_prediction_has_a_finite_loss(dtype: type) -> None:
     loss, _, dz = SoftmaxCrossEntropy()(np.array([[0.0, 5000.0]], dtype), np.array([0]), None)
     assert loss == 5000.0
     assert dz.tolist() == [[-1, 1]]
@@ -54,7 +54,7 @@ def test_many_classes_with_logits_far_apart(classes: int, smooth: float, compile
 
 
 @pytest.mark.parametrize("compiled", [False, True])
-def test_a_logit_that_is_not_a_number_shows(compiled: bool) -> None:
+def test_nan_logit_propagates(compiled: bool) -> None:
     if compiled:
         pytest.importorskip("numba")
     z = np.array([[0, np.nan, 1], [1, 2, 3]], np.float32)
@@ -64,7 +64,7 @@ def test_a_logit_that_is_not_a_number_shows(compiled: bool) -> None:
     assert np.isnan(dz).all(axis=1).tolist() == [True, False]
 
 
-def test_a_shard_of_ignored_labels_counts_for_nothing() -> None:
+def test_shard_of_ignored_labels_counts_for_nothing() -> None:
     loss = SoftmaxCrossEntropy(ignore_index=-100)
     ignored = loss(np.ones((2, 3)), np.array([-100, -100]), np.array([1.0, 2.0]))
     assert ignored[:2] == (0.0, 0.0)
@@ -80,7 +80,7 @@ def test_ignored_rows_may_hold_anything() -> None:
     np.testing.assert_allclose(dz, [[0, 0], [0.5 - 0.05, 0.5 - 0.95]])
 
 
-def test_a_class_may_be_the_ignored_one() -> None:
+def test_ignore_index_may_be_valid_class() -> None:
     assert SoftmaxCrossEntropy(ignore_index=0)(np.zeros((2, 2)), np.array([0, 1]), None)[:2] == (pytest.approx(LN2), 1)
 
 
@@ -92,7 +92,7 @@ def test_a_class_may_be_the_ignored_one() -> None:
         (SoftmaxCrossEntropy(ignore_index=-1), -2, r"classes 0\.\.2 or ignore_index = -1; row 1 has -2"),
     ],
 )
-def test_a_label_out_of_range_is_named(loss: SoftmaxCrossEntropy, label: int, message: str) -> None:
+def test_label_out_of_range_is_reported(loss: SoftmaxCrossEntropy, label: int, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         loss(np.zeros((2, 3)), np.array([0, label]), None)
 
@@ -119,7 +119,7 @@ def test_weights_smoothing_and_ignored_rows_follow_the_formula() -> None:
 @pytest.mark.parametrize("smoothing", [0.0, 0.1, 1.0])
 @pytest.mark.parametrize("class_weights", [None, (0.2, 0.0, 3.0, 1.0)], ids=["plain", "weighted"])
 @pytest.mark.parametrize("ignore_index", [None, 2, -5])
-def test_cross_entropy_is_pytorchs(
+def test_cross_entropy_matches_torch(
     smoothing: float, class_weights: tuple[float, ...] | None, ignore_index: int | None
 ) -> None:
     torch = pytest.importorskip("torch")
@@ -158,7 +158,7 @@ def test_binary_cross_entropy_at_large_logits(dtype: type) -> None:
     assert dz.ravel().tolist() == [1, -1]
 
 
-def test_the_gradient_of_a_mean_of_eight() -> None:
+def test_gradient_of_mean_is_scaled_by_count() -> None:
     z, y = np.zeros((8, 1)), np.full(8, 0.5)
     z[3], y[3] = -50, 1
     _, weight, dz = BinaryCrossEntropy()(z, y, None)
@@ -198,30 +198,30 @@ def test_binary_cross_entropy_of_soft_multi_labels_follows_the_formula() -> None
     ],
     ids=repr,
 )
-def test_residuals_of_minus_two_a_half_and_none(loss: Loss, total: float, slopes: list[float]) -> None:
+def test_regression_losses_match_known_residuals(loss: Loss, total: float, slopes: list[float]) -> None:
     z, y = column(1.0, 3.5, 7.0), np.array([3, 3, 7])  # integer targets serve as well
     got = loss(z, y, None)
     assert got[:2] == (total, 3.0)
     assert got[2].ravel().tolist() == slopes
 
 
-def test_a_vector_of_targets_never_broadcasts_against_a_column() -> None:
+def test_vector_of_targets_never_broadcasts_against_a_column() -> None:
     z, y = column(1.0, 2.0), np.array([0.0, 1.0])
     loss, weight, _ = MSE()(z, y, None)
     assert loss / weight == 1.0  # broadcasting would give 1.5
     assert MSE()(z, y[:, None], None)[0] == loss
-    with pytest.raises(ValueError, match=r"the net gives \(2,\) a row, the target has \(\)"):
+    with pytest.raises(ValueError, match=r"the net gives \(2,\) per row, the target has \(\)"):
         MSE()(np.zeros((2, 2)), y, None)
 
 
-def test_the_mean_is_over_entries_weighted_by_row() -> None:
+def test_mean_is_over_entries_weighted_by_row() -> None:
     loss, weight, dz = MSE()(np.array([[1.0, 3.0], [5.0, 5.0]]), np.zeros((2, 2)), np.array([2.0, 0.0]))
     assert (loss, weight) == (2 * (1 + 9), 2 * 2)
     assert dz.tolist() == [[4, 12], [0, 0]]
 
 
 @pytest.mark.parametrize("loss", [MSE(), MAE(), Huber(0.7), BinaryCrossEntropy()], ids=repr)
-def test_value_losses_are_pytorchs(loss: Loss) -> None:
+def test_regression_losses_match_torch(loss: Loss) -> None:
     torch = pytest.importorskip("torch")
     theirs = {
         MSE: torch.nn.MSELoss(),
@@ -282,16 +282,16 @@ def test_class_weights_must_match_the_outputs() -> None:
         SoftmaxCrossEntropy(class_weights=[1, 2]).check((3,))
 
 
-def test_one_hot_targets_are_pointed_out() -> None:
+def test_one_hot_targets_get_a_hint() -> None:
     with pytest.raises(ValueError, match=r"y \(N,\); got \(N, 3\).*argmax of one-hot"):
         SoftmaxCrossEntropy().check((3,), target_shape=(3,))
 
 
-def test_values_must_match_entry_by_entry() -> None:
+def test_regression_target_shape_must_match() -> None:
     MSE().check((1,), target_shape=())
     MSE().check((2, 3), target_shape=(2, 3))
     MSE().check((5,))
-    with pytest.raises(ValueError, match=r"the net gives \(3,\) a row, the target has \(\).*Dense\(1\)"):
+    with pytest.raises(ValueError, match=r"the net gives \(3,\) per row, the target has \(\).*Dense\(1\)"):
         MSE().check((3,), target_shape=())
     with pytest.raises(ValueError, match=r"BinaryCrossEntropy.*the target has \(4,\).*Dense\(4\)"):
         BinaryCrossEntropy().check((1,), target_shape=(4,))

@@ -1,4 +1,4 @@
-"""Model and Layout: one flat vector, sums that add up over shards, predictions, and early refusals."""
+"""Model and Layout: the flat vector, gradient sums, prediction and validation."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_views_and_tree_share_the_vector() -> None:
     assert vec[6:11].tolist() == [7, 8, 9, 10, 7]
 
 
-def test_a_layout_of_nothing() -> None:
+def test_empty_layout_is_valid() -> None:
     layout = Layout({})
     assert (layout.size, layout.num_trainable, layout.tree(np.empty(0)), layout.views(np.empty(0))) == (0, 0, {}, {})
 
@@ -99,7 +99,7 @@ def test_init_draws_each_parameter_in_the_asked_dtype() -> None:
 # ---- passes
 
 
-def test_a_linear_regression_by_hand() -> None:
+def test_linear_regression_matches_worked_example() -> None:
     model = Model(Dense(1), MSE(), (2,))
     params = np.array([2.0, 3.0, 1.0])  # W, b
     grad = np.full(3, 100.0)
@@ -123,7 +123,7 @@ def test_sums_over_shards_equal_the_whole() -> None:
     np.testing.assert_allclose(np.sum(shards, axis=0), sums, rtol=1e-12)
 
 
-def test_a_batch_of_no_rows_changes_nothing() -> None:
+def test_batch_of_zero_rows_changes_nothing() -> None:
     model = classifier()
     params = model.init(np.random.default_rng(0))
     grad = np.arange(params.size, dtype=np.float32)
@@ -173,7 +173,7 @@ def test_predictions_do_not_depend_on_chunks(monkeypatch: pytest.MonkeyPatch) ->
 
 @dataclass(frozen=True)
 class Sizes(Layer):
-    """Passes everything on, and notes how many rows come at once."""
+    """An identity layer that records its batch sizes."""
 
     seen: list[int]
 
@@ -188,7 +188,7 @@ class Sizes(Layer):
         return dy
 
 
-def test_fewer_rows_at_once_where_they_are_large() -> None:
+def test_large_samples_use_smaller_chunks() -> None:
     """1024 photographs would need gigabytes in every layer."""
     for shape, expected in (((4,), [1024, 476]), ((512, 512, 4), [8, 8, 4])):
         seen: list[int] = []
@@ -206,7 +206,7 @@ def test_predictions_are_made_in_evaluation_mode() -> None:
     assert model.predict(np.empty(0), np.ones((1, 2))).tolist() == [[1, 1]]
 
 
-def test_models_travel_small() -> None:
+def test_model_pickles_small() -> None:
     model = Model(Dense(1000), MSE(), (1000,))
     assert model.layout.size == 1_001_000
     copy = pickle.loads(pickle.dumps(model))
@@ -228,7 +228,7 @@ def test_models_travel_small() -> None:
     ],
     ids=["last", "nested", "only", "sigmoid"],
 )
-def test_a_link_before_a_loss_from_logits_is_refused(net: Layer, loss: Loss) -> None:
+def test_final_softmax_or_sigmoid_is_rejected_with_logit_loss(net: Layer, loss: Loss) -> None:
     with pytest.raises(ValueError, match=r"takes logits.*the net ends in S.*Remove that layer"):
         Model(net, loss, (3,))
 
@@ -244,11 +244,11 @@ def test_a_link_before_a_loss_from_logits_is_refused(net: Layer, loss: Loss) -> 
     ],
     ids=["log-softmax", "inside", "regression", "relu", "empty"],
 )
-def test_other_ends_are_taken(net: Layer, loss: Loss) -> None:
+def test_other_final_layers_are_accepted(net: Layer, loss: Loss) -> None:
     assert Model(net, loss, (3,)).out_shape == (3,)
 
 
-def test_a_net_that_does_not_fit_is_refused_when_the_model_is_made() -> None:
+def test_net_that_does_not_fit_is_rejected_when_the_model_is_made() -> None:
     with pytest.raises(ValueError, match="Flatten first"):
         Model(Dense(3), SoftmaxCrossEntropy(), (8, 8))
     with pytest.raises(ValueError, match=r"needs outputs of shape \(K,\)"):
@@ -257,7 +257,7 @@ def test_a_net_that_does_not_fit_is_refused_when_the_model_is_made() -> None:
         classifier(class_weights=(1.0, 2.0))
 
 
-def test_an_input_of_another_shape_is_refused_even_by_flatten() -> None:
+def test_input_of_another_shape_is_rejected_even_by_flatten() -> None:
     model = classifier()
     params = model.init(np.random.default_rng(0))
     for shape in ((3, 4), (3, 4, 1), (0, 4), (4,)):
@@ -267,7 +267,7 @@ def test_an_input_of_another_shape_is_refused_even_by_flatten() -> None:
             model.accumulate(params, params.copy(), np.zeros(shape), np.zeros(len(np.zeros(shape)), int), None, Ctx())
 
 
-def test_the_shape_of_the_input_becomes_a_tuple() -> None:
+def test_shape_of_the_input_becomes_a_tuple() -> None:
     model = Model(Dense(1), MSE(), [3])  # type: ignore[arg-type]  # as JSON has it
     assert model.in_shape == (3,)
     assert hash(model) == hash(Model(Dense(1), MSE(), (3,)))

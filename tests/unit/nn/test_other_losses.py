@@ -1,4 +1,4 @@
-"""Margins, directions, distributions, reconstructions and joint losses: by hand, against torch, refusals."""
+"""Hinge, triplet, cosine, KL, reconstruction and joint losses."""
 
 from __future__ import annotations
 
@@ -43,19 +43,19 @@ def values(loss: Loss, z: Any, y: Any, w: Any = None) -> tuple[float, float, lis
     return total, weight, dz.tolist()
 
 
-def test_hinge_by_hand() -> None:
+def test_hinge_matches_worked_example() -> None:
     # Of class 0: the margin of 1 is missed by class 1 by 0.5, and not by class 2.
     assert values(Hinge(), [[2.0, 1.5, 1.0, -1.0]], [0]) == (0.5 / 4, 1.0, [[-0.25, 0.25, 0, 0]])
     assert values(Hinge(squared=True), [[2.0, 1.5, 1.0, -1.0]], [0]) == (0.25 / 4, 1.0, [[-0.25, 0.25, 0, 0]])
     assert values(Hinge(0.25), [[2.0, 1.5, 1.0, -1.0]], [0], [3.0]) == (0.0, 3.0, [[0, 0, 0, 0]])
 
 
-def test_binary_hinge_by_hand() -> None:
+def test_binary_hinge_matches_worked_example() -> None:
     assert values(BinaryHinge(), [[0.5], [0.5], [2.0]], [1, 0, 1]) == (0.5 + 1.5, 3.0, [[-1], [1], [0]])
     assert values(BinaryHinge(squared=True), [[0.5], [0.5]], [1, 0]) == (0.25 + 2.25, 2.0, [[-1], [3]])
 
 
-def test_triplet_by_hand() -> None:
+def test_triplet_matches_worked_example() -> None:
     z = [[0.0, 0, 3, 4, 0, 2], [0.0, 0, 1, 0, 9, 0]]  # distances 5 and 2; 1 and 9
     loss, weight, dz = values(Triplet(), z, [0, 0])
     assert (loss, weight) == (5 - 2 + 1, 2.0)
@@ -66,7 +66,7 @@ def test_triplet_by_hand() -> None:
     assert values(Triplet(), np.zeros((1, 3, 2)), [0]) == (1.0, 1.0, np.zeros((1, 3, 2)).tolist())
 
 
-def test_cosine_distance_by_hand() -> None:
+def test_cosine_distance_matches_worked_example() -> None:
     loss, weight, dz = values(
         CosineDistance(), [[3.0, 4.0], [1.0, 0.0], [0.0, 0.0]], [[3.0, 4.0], [0.0, 2.0], [1.0, 0.0]]
     )
@@ -88,7 +88,7 @@ def test_cosine_distance_of_short_vectors_has_a_bounded_gradient(dtype: Any) -> 
     assert not CosineDistance()(z, np.zeros_like(y), None)[2].any()
 
 
-def test_kl_divergence_is_that_of_scipy() -> None:
+def test_kl_divergence_matches_scipy() -> None:
     z, y = RNG.standard_normal((5, 4)), RNG.dirichlet(np.ones(4), 5)
     y[0] = [0, 1, 0, 0]
     loss, weight, dz = KLDivergence()(z, y, None)
@@ -99,7 +99,7 @@ def test_kl_divergence_is_that_of_scipy() -> None:
 
 
 @pytest.mark.parametrize("name", ["hinge", "hinge-squared", "triplet", "cosine", "kl"])
-def test_against_torch(name: str) -> None:
+def test_matches_torch(name: str) -> None:
     torch = pytest.importorskip("torch")
     f = torch.nn.functional
     z = RNG.standard_normal((6, 12 if name == "triplet" else 4))
@@ -149,7 +149,7 @@ def fit(model: Model, x: Array, y: Array, steps: int, rate: float) -> tuple[floa
     return history[0], history[-1]
 
 
-def test_an_auto_encoder_learns_its_input() -> None:
+def test_auto_encoder_learns_its_input() -> None:
     nodes = [Node("code", "input", Sequential([Dense(2), Tanh()])), Node("decoded", "code", Dense(6))]
     model = Model(Graph(nodes, ("decoded", "input")), Reconstruction(), (6,))
     x = 0.3 * RNG.standard_normal((40, 2)) @ RNG.standard_normal((2, 6))  # of two dimensions
@@ -157,7 +157,7 @@ def test_an_auto_encoder_learns_its_input() -> None:
     assert last < 0.05 * first
 
 
-def test_triplets_pull_like_to_like() -> None:
+def test_triplet_loss_pulls_positives_together() -> None:
     nodes = [Node("a", "x", Dense(2)), Node("p", "y", shares="a"), Node("n", "z", shares="a")]
     inputs = [Input(name, (3,)) for name in "xyz"]
     model = Model(Graph(nodes, ("a", "p", "n"), inputs), Triplet(), (9,))
@@ -188,15 +188,15 @@ def test_joint_is_the_sum_of_the_means() -> None:
 
 
 @pytest.mark.parametrize("loss", [Triplet(), Reconstruction(), Joint([MSE()], [(2,)])], ids=lambda v: type(v).__name__)
-def test_no_metric_goes_with_what_is_not_compared(loss: Loss) -> None:
+def test_non_comparable_loss_rejects_metrics(loss: Loss) -> None:
     assert default_metrics(loss) == ()
     assert MetricSet(loss, (), (6,)).names == ("loss",)
-    with pytest.raises(ValueError, match=rf"No metric goes with {type(loss).__name__}"):
+    with pytest.raises(ValueError, match=rf"{type(loss).__name__} supports no metrics"):
         MetricSet(loss, (SquaredError(),), (6,))
 
 
 @pytest.mark.parametrize("loss", [Hinge(), BinaryHinge()], ids=lambda v: type(v).__name__)
-def test_accuracy_goes_with_margins(loss: Loss) -> None:
+def test_hinge_losses_support_accuracy(loss: Loss) -> None:
     (metric,) = default_metrics(loss)
     assert isinstance(metric, Accuracy)
     binary = isinstance(loss, BinaryHinge)
@@ -222,12 +222,15 @@ def test_accuracy_goes_with_margins(loss: Loss) -> None:
         (lambda: KLDivergence()(np.ones((1, 2)), np.array([[-0.5, 1.5]]), None), "that sum to 1; row 0"),
         (lambda: KLDivergence()(np.ones((1, 2)), np.array([[np.nan, 1.0]]), None), "row 0"),
         (lambda: KLDivergence().check((1,)), "K >= 2"),
-        (lambda: CosineDistance().check((3,), target_shape=(2,)), r"the net gives \(3,\) a row, the target has \(2,\)"),
+        (
+            lambda: CosineDistance().check((3,), target_shape=(2,)),
+            r"the net gives \(3,\) per row, the target has \(2,\)",
+        ),
         (lambda: Triplet().check((4,)), r"Triplet needs outputs of shape \(3 D,\)"),
         (lambda: Triplet().check((2, 3)), r"Triplet needs outputs of shape \(3 D,\)"),
-        (lambda: Triplet().check((6,), target_shape=(6,)), "Triplet reads no targets"),
+        (lambda: Triplet().check((6,), target_shape=(6,)), "Triplet ignores its targets"),
         (lambda: Reconstruction().check((3,)), r"outputs of shape \(2 S,\)"),
-        (lambda: Reconstruction(SoftmaxCrossEntropy()), "compares entry by entry"),  # type: ignore[arg-type]
+        (lambda: Reconstruction(SoftmaxCrossEntropy()), "needs an element-wise loss"),  # type: ignore[arg-type]
         (lambda: Joint([], []), "a shape and a weight for each loss"),
         (lambda: Joint([MSE()], [(1,), (2,)]), "got 1 losses, 2 shapes, 1 weights"),
         (lambda: Joint([MSE()], [(1,)], [-1]), "must be finite and at least 0"),
@@ -236,6 +239,6 @@ def test_accuracy_goes_with_margins(loss: Loss) -> None:
         (lambda: Joint([MAE()], [(2,)]).check((2,), target_shape=(1,)), r"needs targets of shape \(2,\).*got \(1,\)"),
     ],
 )
-def test_refusals(make: Any, message: str) -> None:
+def test_invalid_arguments_are_rejected(make: Any, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         make()

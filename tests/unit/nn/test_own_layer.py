@@ -1,4 +1,4 @@
-"""A layer that a user writes: however its backward pass adds to the gradients, training takes them."""
+"""Custom layers: gradient accumulation, training and gradient checks."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class Affine(nn.Layer):
 
 
 def gradient(middle: nn.Layer, batches: int = 2) -> nn.Array:
-    """The gradient of some batches, the first into memory whose contents do not count."""
+    """Accumulate the gradient of several batches, starting from uninitialized memory."""
     rng = np.random.default_rng(0)
     model = nn.Model(nn.Sequential([nn.Dense(5), nn.Tanh(), middle]), nn.SoftmaxCrossEntropy(), (3,))
     params, grad = model.init(rng, np.float64), np.full(model.layout.size, np.nan)
@@ -78,7 +78,7 @@ def test_every_way_of_adding_gives_the_gradient_of_the_built_in_layer(add: Calla
     np.testing.assert_allclose(gradient(Affine(4, add)), gradient(nn.Dense(4)), rtol=1e-12, atol=1e-12)
 
 
-def test_a_gradient_put_in_the_place_of_the_sum_is_refused() -> None:
+def test_assigning_instead_of_accumulating_gradient_is_rejected() -> None:
     def assign(g: Any, dW: nn.Array, db: nn.Array) -> None:
         g["W"] = g["W"] + dW
 
@@ -86,7 +86,7 @@ def test_a_gradient_put_in_the_place_of_the_sum_is_refused() -> None:
         gradient(Affine(4, assign))
 
 
-def test_fit_trains_a_layer_of_ones_own() -> None:
+def test_fit_trains_custom_layer() -> None:
     x = np.random.default_rng(1).standard_normal((200, 3))
     table = pa.table({"x": list(x), "positive": (x.sum(axis=1) > 0).astype(int)})
     training = sparkdl.Training(epochs=10, accumulate=2)
@@ -97,11 +97,11 @@ def test_fit_trains_a_layer_of_ones_own() -> None:
 
 
 def flawed(**methods: Callable[..., Any]) -> nn.Layer:
-    """The layer above with other methods."""
+    """Create an Affine layer with some methods replaced."""
     return type("Flawed", (Affine,), methods)(4)
 
 
-def test_a_layer_is_checked_before_it_is_trained() -> None:
+def test_check_layer_detects_wrong_shapes_and_gradients() -> None:
     nn.check_layer(Affine(4), (3,))
     nn.check_layer(nn.Sequential([nn.Conv2D(2, 3), nn.BatchNorm(), nn.Dropout(0.3), nn.Flatten()]), (5, 5, 3))
     with pytest.raises(ValueError, match=r"outputs of shape \(4, 4\); with 4 samples it must be \(4, 5\)"):
@@ -114,7 +114,7 @@ def test_a_layer_is_checked_before_it_is_trained() -> None:
         nn.check_layer(Affine(4, lambda g, dW, db: in_place(g, dW, db / 4)), (3,))
 
 
-def test_names_of_other_packages_lead_to_those_here() -> None:
+def test_pytorch_names_suggest_sparkdl_equivalents() -> None:
     for name, here in (("Linear", "Dense"), ("Conv2d", "Conv2D"), ("CrossEntropyLoss", "SoftmaxCrossEntropy")):
         with pytest.raises(AttributeError, match=f"no attribute '{name}'; use nn.{here}"):
             getattr(nn, name)

@@ -50,14 +50,14 @@ each_size = pytest.mark.parametrize("size", SIZES, ids=str)
 
 
 def compile_short_rows(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the compiled twins serve rows however short; skip where there is no numba."""
+    """Force the numba kernels even for very short rows."""
     pytest.importorskip("numba")
     monkeypatch.setattr(importlib.import_module("sparkdl.ops.fast.pool"), "MIN_ROW_ELEMENTS", 0)
 
 
 @pytest.fixture(params=["one-block", "many-blocks", "compiled"])
 def blocks(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Everything in one block, or in blocks so small that they cut images; or compiled, with rows however short."""
+    """Run each test with the default kernel block size and with tiny blocks."""
     if request.param == "compiled":
         compile_short_rows(monkeypatch)
     if request.param == "many-blocks":
@@ -67,7 +67,7 @@ def blocks(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> I
 
 
 def by_loops(layer: MaxPool2D | AvgPool2D, x: Array) -> Array:
-    """The definition, one output of all images and channels at a time."""
+    """Reference pooling that loops over output positions."""
     options = layer.size, layer.stride or layer.size, getattr(layer, "dilation", 1)
     (kh, kw), (sh, sw), (dh, dw) = (np.broadcast_to(v, 2) for v in options)
     (top, bottom), (left, right) = resolve_padding(layer.padding, x.shape[1:3], (kh, kw), (sh, sw), (dh, dw))
@@ -92,7 +92,7 @@ def by_loops(layer: MaxPool2D | AvgPool2D, x: Array) -> Array:
 
 
 def run(layer: Layer, x: Array, dy: Array | float = 1.0) -> tuple[Array, Array]:
-    """(y, dx) where dL/dy = dy."""
+    """Run a layer and return its output with any requested gradients."""
     y, cache = layer.forward({}, x, Ctx(train=True))
     return y, layer.backward({}, cache, np.broadcast_to(np.asarray(dy, x.dtype), y.shape), {}, Ctx(train=True))
 
@@ -100,7 +100,7 @@ def run(layer: Layer, x: Array, dy: Array | float = 1.0) -> tuple[Array, Array]:
 @each_max_option
 @each_size
 @pytest.mark.usefixtures("blocks")
-def test_max_is_its_definition(options: dict[str, Any], size: tuple[int, int]) -> None:
+def test_max_matches_definition(options: dict[str, Any], size: tuple[int, int]) -> None:
     layer, x = MaxPool2D(**options), RNG.standard_normal((3, *size, 2)) - 3  # all negative: zeros would win
     y, _ = run(layer, x)
     assert y.shape[1:] == layer.out_shape((*size, 2))
@@ -113,7 +113,7 @@ def test_max_is_its_definition(options: dict[str, Any], size: tuple[int, int]) -
 @each_size
 @pytest.mark.parametrize("count_include_pad", [True, False])
 @pytest.mark.usefixtures("blocks")
-def test_average_is_its_definition(options: dict[str, Any], size: tuple[int, int], count_include_pad: bool) -> None:
+def test_average_matches_definition(options: dict[str, Any], size: tuple[int, int], count_include_pad: bool) -> None:
     layer = AvgPool2D(**options, count_include_pad=count_include_pad)
     x = RNG.standard_normal((3, *size, 2))
     y, _ = run(layer, x)
@@ -154,13 +154,13 @@ SYMMETRIC = {
 @pytest.mark.parametrize("options", SYMMETRIC.values(), ids=SYMMETRIC)
 @each_size
 @pytest.mark.parametrize("kind", ["max", "average", "average-of-padding"])
-def test_against_torch(options: dict[str, Any], size: tuple[int, int], kind: str) -> None:
+def test_matches_torch(options: dict[str, Any], size: tuple[int, int], kind: str) -> None:
     torch = pytest.importorskip("torch")
     x = RNG.integers(-2, 2, (3, *size, 2)).astype(np.float64)  # many ties
     tx = torch.tensor(channels_first(x), requires_grad=True)
     window = options.get("size", 2), options.get("stride"), options.get("padding", 0), options.get("ceil_mode", False)
     if kind != "max" and "dilation" in options:
-        pytest.skip("Averages are over windows without gaps.")
+        pytest.skip("not applicable: average pooling has no dilation")
     if kind == "max":
         layer: Layer = MaxPool2D(**options)
         dilation = options.get("dilation", 1)
@@ -189,7 +189,7 @@ def test_against_torch(options: dict[str, Any], size: tuple[int, int], kind: str
     ],
     ids=["2x2", "rectangular", "same", "one-side", "ceil"],
 )
-def test_float32_against_onnxruntime(
+def test_float32_matches_onnxruntime(
     size: tuple[int, int], op: str, options: dict[str, Any], attributes: dict[str, Any]
 ) -> None:
     x = RNG.standard_normal((3, *size, 2)).astype(np.float32)
@@ -204,7 +204,7 @@ def test_max_pads_with_minus_infinity() -> None:
     assert run(MaxPool2D(2, 2, "same"), x)[0].reshape(2, 2).tolist() == [[2, 1], [2, -2]]
 
 
-def test_an_overhanging_average_counts_what_it_covers() -> None:
+def test_partial_window_averages_only_covered_pixels() -> None:
     x = np.arange(1.0, 6).reshape(1, 1, 5, 1)
     assert run(AvgPool2D((1, 2), ceil_mode=True), x)[0].ravel().tolist() == [1.5, 3.5, 5.0]
     assert run(AvgPool2D((1, 2)), x)[0].ravel().tolist() == [1.5, 3.5]
@@ -216,7 +216,7 @@ def test_an_overhanging_average_counts_what_it_covers() -> None:
 @each_option
 @pytest.mark.parametrize("channels", [1, 2, 8])
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
-def test_compiled_pooling_takes_the_same_places(
+def test_compiled_pooling_selects_same_positions(
     options: dict[str, Any], channels: int, dtype: type[np.floating[Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     compile_short_rows(monkeypatch)
@@ -234,14 +234,14 @@ def test_compiled_pooling_takes_the_same_places(
 
 
 @pytest.mark.parametrize("x", [[[np.nan, 0], [0, 0]], [[0, np.nan], [1, 0]], [[2, 0], [0, np.nan]]])
-def test_a_nan_in_the_window_is_its_maximum(x: list[list[float]]) -> None:
+def test_nan_in_the_window_is_its_maximum(x: list[list[float]]) -> None:
     y, dx = run(MaxPool2D(2), np.array(x).reshape(1, 2, 2, 1), 1.0)
     assert np.isnan(y).all()
     assert sorted(dx.ravel()) == [0, 0, 0, 1]
 
 
 @pytest.mark.parametrize("stride", [1, 2])
-def test_among_equals_one_position_gets_the_gradient(stride: int) -> None:
+def test_tie_sends_gradient_to_one_position(stride: int) -> None:
     _, dx = run(MaxPool2D(2, stride), np.zeros((1, 2, 2, 1)))
     assert dx.ravel().tolist() == [1, 0, 0, 0]
 
@@ -264,14 +264,14 @@ def test_minus_infinity_throughout_a_sequence() -> None:
     assert dx.ravel().tolist() == [2, 1, 1, 0]
 
 
-def test_a_window_of_more_places_than_a_byte_counts() -> None:
+def test_window_larger_than_256_elements_works() -> None:
     x = np.arange(2 * 18 * 17, dtype=np.float64).reshape(2, 18, 17, 1)
     y, dx = run(MaxPool2D((18, 17)), x)
     assert y.ravel().tolist() == [18 * 17 - 1, 2 * 18 * 17 - 1]
     assert np.flatnonzero(dx).tolist() == [18 * 17 - 1, 2 * 18 * 17 - 1]
 
 
-def test_windows_with_gaps_must_not_miss_the_image() -> None:
+def test_dilated_window_must_overlap_image() -> None:
     assert MaxPool2D((1, 2), 1, (0, 2), dilation=3).out_shape((1, 3, 1)) == (1, 4, 1)
     with pytest.raises(ValueError, match=r"MaxPool2D: with dilation \(3, 3\) .* some windows miss samples"):
         MaxPool2D((1, 2), 1, (0, 2), dilation=3).out_shape((1, 2, 1))
@@ -290,7 +290,7 @@ def test_global_average() -> None:
     np.testing.assert_allclose(dx, np.tile((dy / 5)[:, None], (1, 5, 1)), rtol=1e-12)
 
 
-def test_global_average_of_the_steps_that_count() -> None:
+def test_global_average_ignores_masked_steps() -> None:
     x = np.array([[[1.0, 2], [0, 0], [3, 0]], [[0, 0], [0, 0], [0, 0]]])
     y, dx = run(GlobalAvgPool(0.0), x, np.array([[4.0, 8], [1, 1]]))
     assert y.tolist() == [[2, 1], [0, 0]]
@@ -302,7 +302,7 @@ def test_global_average_of_the_steps_that_count() -> None:
 @pytest.mark.parametrize(
     "layer", [MaxPool2D(3, 2, "same"), MaxPool2D(2), AvgPool2D(3, 2, 1), GlobalAvgPool()], ids=repr
 )
-def test_strides_dtype_and_no_rows(layer: Layer) -> None:
+def test_strides_dtype_and_zero_rows(layer: Layer) -> None:
     x = RNG.standard_normal((4, 6, 5, 6)).astype(np.float32)
     for view in (x[::2], x[:, ::-1], x[..., ::3], x.T):
         dy = RNG.standard_normal((len(view), *layer.out_shape(view.shape[1:]))).astype(np.float32)

@@ -1,4 +1,4 @@
-"""Models with int8 weights: what they predict, what is left of them in floats, and how they are kept."""
+"""Accuracy, layer selection and persistence of int8 models."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_predictions_stay_close(name: str) -> None:
     assert np.abs(whole.outputs(floats, x) - z).std() < 0.03 * z.std()
 
 
-def test_small_layers_stay_as_they_are() -> None:
+def test_small_layers_are_not_quantized() -> None:
     model = Model(nn.Sequential((nn.Conv2D(64, 3), nn.Flatten(), nn.Dense(10))), nn.SoftmaxCrossEntropy(), (4, 4, 64))
     params = model.init(np.random.default_rng(0))
     small, rest = quantized(model, params)
@@ -58,7 +58,7 @@ def test_small_layers_stay_as_they_are() -> None:
     np.testing.assert_array_equal(rest, params)
 
 
-def test_it_is_kept_and_sent_as_it_is(tmp_path: Path) -> None:
+def test_quantized_model_round_trips_through_save_and_pickle(tmp_path: Path) -> None:
     model, params, x = model_of("dense")
     small, rest = quantized(model, params)
     expected = small.predict(rest, x)
@@ -71,17 +71,17 @@ def test_it_is_kept_and_sent_as_it_is(tmp_path: Path) -> None:
     sent, sent_rest = from_bytes(to_bytes((small, rest)))
     for again, values in ((loaded.model, loaded.params), (sent, sent_rest)):
         np.testing.assert_array_equal(again.predict(values, x), expected)
-    with pytest.raises(ModelFormatError, match="Start from the model that they were made of"):
+    with pytest.raises(ModelFormatError, match="Start from the unquantized model"):
         read_weights(FILES, str(tmp_path / "small"))
 
 
-def test_matrices_of_another_shape_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_matrices_of_another_shape_are_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     save_model(FILES, str(tmp_path / "model"), ModelState(*quantized(*model_of("dense")[:2])))
     path, changed = tmp_path / "model/weights.safetensors", "dense_0/W"
     tensors = unpack(path.read_bytes())
     monkeypatch.setattr("sparkdl.train.checkpoint.model_io.check_seal", lambda *_: None)
     for other, message in (
-        ({changed: tensors[changed][1:]}, "not those of its net"),
+        ({changed: tensors[changed][1:]}, "do not match the network"),
         ({changed: tensors[changed][:, 1:]}, "lacks a scale for each of its columns"),
         ({f"{changed}:scale": tensors[changed]}, "lacks a scale for each of its columns"),
     ):

@@ -1,4 +1,4 @@
-"""Activations of the rectifier family and of one formula each, against SciPy, onnxruntime and torch."""
+"""ReLU variants and other element-wise activations, compared with SciPy, onnxruntime and PyTorch."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ dtypes = pytest.mark.parametrize("dtype", [np.float32, np.float64])
 
 
 def run(layer: Layer, x: Any, dy: Any = 1.0) -> tuple[np.ndarray, np.ndarray]:
-    """(y, dx)."""
+    """Run a layer and return its output with any requested gradients."""
     x = np.asarray(x)
     y, cache = layer.forward({}, x, Ctx())
     return y, layer.backward({}, cache, np.full_like(x, dy), {}, Ctx())
@@ -71,7 +71,7 @@ def test_gelu_works_in_blocks(tanh: bool, blocks: int, monkeypatch: pytest.Monke
 
 
 @dtypes
-def test_the_normal_distribution_keeps_its_relative_precision(dtype: type) -> None:
+def test_normal_distribution_keeps_its_relative_precision(dtype: type) -> None:
     # Far out it is bounded by the rounding of x^2 / 2 in the exponent.
     x = np.linspace(-12 if dtype == np.float32 else -16.9, 40, 5001).astype(dtype)
     y, expected = kernels.normal_cdf(x), scipy.special.ndtr(x.astype(np.float64))
@@ -94,13 +94,13 @@ def test_gelu_approximation_is_close() -> None:
     ],
     ids=lambda v: type(v).__name__ if isinstance(v, Layer) else "",
 )
-def test_against_onnxruntime(layer: Layer, op: str, attributes: dict[str, float]) -> None:
+def test_matches_onnxruntime(layer: Layer, op: str, attributes: dict[str, float]) -> None:
     x = np.random.default_rng(1).standard_normal((4, 5)).astype(np.float32)
     np.testing.assert_allclose(run(layer, x)[0], run_node(op, x, **attributes), rtol=1e-5, atol=1e-6)
 
 
 @pytest.mark.parametrize("name", ["leaky_relu", "elu", "gelu", "gelu-tanh", "silu", "softplus", "logsigmoid", "atanh"])
-def test_against_torch(name: str) -> None:
+def test_matches_torch(name: str) -> None:
     torch = pytest.importorskip("torch")
     f = torch.nn.functional
     layer, theirs = {

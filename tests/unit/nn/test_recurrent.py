@@ -11,7 +11,7 @@ from scipy.special import expit
 
 from sparkdl._typing import Array
 from sparkdl.nn import GRU, LSTM, MSE, Ctx, Embedding, Layout, Model, Sequential, SimpleRNN
-from sparkdl.nn.layers.dropout import draw_kept
+from sparkdl.nn.layers.dropout import draw_dropout_mask
 from tests.support.onnx_node import run_node
 
 RNG = np.random.default_rng(61)
@@ -67,7 +67,7 @@ def by_loops(cls: type, p: dict[str, Array], x: Array) -> Array:
 
 
 @each_layer
-def test_one_layer_is_its_definition(cls: type) -> None:
+def test_one_layer_matches_definition(cls: type) -> None:
     layer, p = subject(cls, return_sequences=True)
     x = RNG.standard_normal((3, T, D))
     expected = by_loops(cls, p["l0"], x)
@@ -77,7 +77,7 @@ def test_one_layer_is_its_definition(cls: type) -> None:
 
 
 @each_layer
-def test_layers_stack_and_directions_lie_side_by_side(cls: type) -> None:
+def test_layers_stack_and_directions_are_concatenated(cls: type) -> None:
     layer, p = subject(cls, layers=2, bidirectional=True, return_sequences=True)
     x = expected = RNG.standard_normal((3, T, D))
     for level in ("l0", "l1"):
@@ -90,7 +90,7 @@ def test_layers_stack_and_directions_lie_side_by_side(cls: type) -> None:
 
 
 @each_layer
-def test_float32_against_onnxruntime(cls: type) -> None:
+def test_float32_matches_onnxruntime(cls: type) -> None:
     layer, p = subject(cls, dtype=np.float32, bidirectional=True, return_sequences=True)
     x = RNG.standard_normal((3, T, D)).astype(np.float32)
     order = {SimpleRNN: "h", GRU: "zrn", LSTM: "iofg"}[cls]
@@ -115,7 +115,7 @@ def test_float32_against_onnxruntime(cls: type) -> None:
 @pytest.mark.parametrize("bidirectional", [True, False])
 @pytest.mark.parametrize("return_sequences", [True, False])
 @pytest.mark.parametrize("recompute", [True, False])
-def test_gradients_against_torch(cls: type, bidirectional: bool, return_sequences: bool, recompute: bool) -> None:
+def test_gradients_match_torch(cls: type, bidirectional: bool, return_sequences: bool, recompute: bool) -> None:
     torch = pytest.importorskip("torch")
     options = {"layers": 2, "bidirectional": bidirectional, "recompute": recompute}
     layer, p = subject(cls, return_sequences=return_sequences, **options)
@@ -157,7 +157,7 @@ def test_gradients_against_torch(cls: type, bidirectional: bool, return_sequence
 
 @each_layer
 @pytest.mark.parametrize("bidirectional", [True, False])
-def test_steps_that_do_not_count_are_as_if_absent(cls: type, bidirectional: bool) -> None:
+def test_masked_steps_are_ignored(cls: type, bidirectional: bool) -> None:
     options = {"layers": 2, "bidirectional": bidirectional}
     masked, p = subject(cls, mask_value=-1.0, return_sequences=True, **options)
     plain, _ = subject(cls, return_sequences=True, **options)
@@ -186,7 +186,7 @@ def test_steps_that_do_not_count_are_as_if_absent(cls: type, bidirectional: bool
 
 
 @each_layer
-def test_a_sequence_without_steps_that_count_gives_the_resting_state(cls: type) -> None:
+def test_fully_masked_sequence_gives_zero_state(cls: type) -> None:
     layer, p = subject(cls, mask_value=0.0, bidirectional=True)
     y, dx, g = run(layer, p, np.zeros((2, T, D)), np.ones((2, 2 * H)))
     assert not y.any()
@@ -194,7 +194,7 @@ def test_a_sequence_without_steps_that_count_gives_the_resting_state(cls: type) 
     assert not any(a.any() for a in g.values())
 
 
-def test_padding_of_an_embedding_is_a_mark() -> None:
+def test_embedding_padding_is_masked() -> None:
     net = Sequential([Embedding(9, D, padding_idx=0), LSTM(H, mask_value=0.0)])
     model = Model(net, MSE(), (T,))
     vec = model.init(np.random.default_rng(0), np.float64)
@@ -213,12 +213,12 @@ def test_truncation_cuts_the_gradient_of_the_state(cls: type, truncate: int, rec
     y, dx, g = run(cut, p, x, dy)
     assert np.array_equal(y, run(whole, p, x, dy)[0])
     cell = whole._cell
-    states, total, pieces = cell.rest(2, float), zeros_like(p), []
+    states, total, pieces = cell.zero_state(2, float), zeros_like(p), []
     for start in range(0, T, truncate):
         seq = x[:, start : start + truncate].transpose(1, 0, 2)
         _, after, cache = cell.forward(p["l0"], seq, states, None)
         d = dy[:, start : start + truncate].transpose(1, 0, 2)
-        pieces.append(cell.backward(p["l0"], cache, d, cell.rest(2, float), None, total["l0"])[0])
+        pieces.append(cell.backward(p["l0"], cache, d, cell.zero_state(2, float), None, total["l0"])[0])
         states = after
     np.testing.assert_allclose(dx, np.concatenate(pieces).transpose(1, 0, 2), rtol=1e-11, atol=1e-12)
     for name, a in flat(total).items():
@@ -253,7 +253,9 @@ def test_dropout_is_a_layer_between_the_layers(cls: type, bidirectional: bool, r
 
     parts = [{name.replace("l1", "l0"): own for name, own in p.items() if name.startswith(f"l{i}")} for i in range(2)]
     width = H * (1 + bidirectional)
-    kept = draw_kept(0.4, (T, 3, width), Ctx(train=True, rng=np.random.default_rng(5)))  # time comes first inside
+    kept = draw_dropout_mask(
+        0.4, (T, 3, width), Ctx(train=True, rng=np.random.default_rng(5))
+    )  # time comes first inside
     assert kept is not None
     kept = kept.transpose(1, 0, 2)
     h, below = first.forward(parts[0], x, Ctx())
@@ -295,7 +297,7 @@ def test_recomputation_needs_less_memory() -> None:
 @each_layer
 @pytest.mark.parametrize("recompute", [True, False])
 @pytest.mark.parametrize("bidirectional", [True, False])
-def test_the_first_layer_of_a_net_needs_no_more_memory(cls: type, recompute: bool, bidirectional: bool) -> None:
+def test_first_layer_of_a_net_needs_no_more_memory(cls: type, recompute: bool, bidirectional: bool) -> None:
     """The gradient of its input is not wanted, and nothing is kept in its place."""
     layer = cls(32, bidirectional=bidirectional, recompute=recompute)
     layout = Layout(layer.specs((144, 4)))
@@ -311,14 +313,14 @@ def test_the_first_layer_of_a_net_needs_no_more_memory(cls: type, recompute: boo
 
 
 @pytest.mark.parametrize("gate", range(4))
-def test_the_memory_starts_open(gate: int) -> None:
+def test_forget_gate_bias_starts_at_one(gate: int) -> None:
     spec = LSTM(H).specs((T, D))["l0/b"]
     drawn = spec.init(np.random.default_rng(0), spec.shape).reshape(4, H)
     assert (drawn[gate] == (1 if PARTS[LSTM][gate] == "f" else 0)).all()
 
 
 @each_layer
-def test_each_gate_is_drawn_as_a_matrix_of_its_own(cls: type) -> None:
+def test_gates_are_initialized_separately(cls: type) -> None:
     layer = cls(64)
     vec = Layout(layer.specs((T, 128))).init(np.random.default_rng(0), np.float64)
     p = Layout(layer.specs((T, 128))).views(vec)
@@ -340,12 +342,12 @@ def test_each_gate_is_drawn_as_a_matrix_of_its_own(cls: type) -> None:
         (lambda: subject(GRU)[0].forward(subject(GRU)[1], np.ones((2, T, 5)), Ctx()), r"\(N, T, 4\); got \(2, 7, 5\)"),
     ],
 )
-def test_refusals(make: Any, message: str) -> None:
+def test_invalid_arguments_are_rejected(make: Any, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         make()
 
 
-def test_multiply_adds() -> None:
+def test_multiply_adds_are_counted() -> None:
     assert LSTM(H).madds((T, D)) == T * 4 * H * (D + H)
     assert GRU(H, layers=2, bidirectional=True).madds((T, D)) == T * 2 * 3 * H * (D + H + 2 * H + H)
 

@@ -1,4 +1,4 @@
-"""Sequence layers put together learn what they are there for: memory, places, lengths."""
+"""Sequence models learn tasks that need memory, position or local context."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def first_word(rng: np.random.Generator) -> tuple[Array, Array]:
 
 
 def rising(rng: np.random.Generator) -> tuple[Array, Array]:
-    """Whether a 1 comes before a 2 in a sentence that has both once: of the words alone, nobody could tell."""
+    """Generate sequences labeled by whether token 1 precedes token 2, which depends only on order."""
     x = rng.integers(3, WORDS, (ROWS, STEPS))
     at = np.argsort(rng.random((ROWS, STEPS)), axis=1)[:, :2]
     x[np.arange(ROWS), at[:, 0]], x[np.arange(ROWS), at[:, 1]] = 1, 2
@@ -70,13 +70,13 @@ def test_recurrent_layers_remember_the_first_word(net: Layer) -> None:
     assert accuracy_after(net, first_word, 120) > 0.95
 
 
-def test_a_transformer_tells_the_order_by_positions_only() -> None:
+def test_transformer_needs_positional_encoding_to_learn_order() -> None:
     block = Checkpointed(TransformerBlock(2, mask_value=0.0))
     tail = [block, GlobalAvgPool(0.0), Dense(2)]
     assert accuracy_after(Sequential([WORD, PositionalEncoding(mask_value=0.0), *tail]), rising, 150) > 0.9
     assert accuracy_after(Sequential([WORD, *tail]), rising, 80) < 0.75
 
 
-def test_a_convolution_over_words_finds_neighbours() -> None:
+def test_convolution_over_words_finds_neighbours() -> None:
     net = Sequential([WORD, Conv1D(16, 9), ReLU(), MaxPool1D(STEPS), GlobalAvgPool(), Dense(2)])
     assert accuracy_after(net, rising, 150) > 0.9

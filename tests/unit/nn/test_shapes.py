@@ -14,7 +14,7 @@ RNG = np.random.default_rng(31)
 
 
 def run(layer: Layer, x: np.ndarray, dy: np.ndarray | None = None) -> Any:
-    """y, or with dy (y, dx)."""
+    """Run a layer and return its output with any requested gradients."""
     y, cache = layer.forward({}, x, Ctx())
     assert y.shape[1:] == layer.out_shape(x.shape[1:])
     return y if dy is None else (y, layer.backward({}, cache, dy, {}, Ctx()))
@@ -32,7 +32,7 @@ def test_padding_and_cropping_undo_each_other() -> None:
 
 
 @pytest.mark.parametrize("layer", [ZeroPad2D, Crop2D])
-def test_sides_are_numbers(layer: type) -> None:
+def test_border_sizes_must_be_integers(layer: type) -> None:
     assert (
         layer(1).out_shape((5, 5, 2))
         == layer((1, 1)).out_shape((5, 5, 2))
@@ -45,7 +45,7 @@ def test_sides_are_numbers(layer: type) -> None:
         layer(1).out_shape((5, 5))
 
 
-def test_cropping_leaves_something() -> None:
+def test_cropping_whole_image_is_rejected() -> None:
     with pytest.raises(ValueError, match=r"Crop2D\(crop=2\) leaves nothing of samples of shape \(4, 5, 1\)"):
         Crop2D(2).out_shape((4, 5, 1))
 
@@ -62,7 +62,7 @@ def test_nearest_repeats_pixels(scale: Any) -> None:
 
 
 @pytest.mark.parametrize("scale", [1, 2, (3, 2), (1, 4)], ids=str)
-def test_bilinear_against_onnxruntime(scale: Any) -> None:
+def test_bilinear_matches_onnxruntime(scale: Any) -> None:
     sh, sw = (scale, scale) if isinstance(scale, int) else scale
     x = RNG.standard_normal((2, 3, 5, 2)).astype(np.float32)
     expected = run_node(
@@ -78,12 +78,12 @@ def test_bilinear_against_onnxruntime(scale: Any) -> None:
     np.testing.assert_allclose(y, channels_last(expected), rtol=1e-5, atol=1e-6)
 
 
-def test_bilinear_by_hand() -> None:
+def test_bilinear_matches_worked_example() -> None:
     x = np.array([[0.0, 4.0]]).reshape(1, 1, 2, 1)
     assert run(UpSample2D((1, 2), "bilinear"), x).ravel().tolist() == [0, 1, 3, 4]
 
 
-def test_bilinear_against_torch() -> None:
+def test_bilinear_matches_torch() -> None:
     torch = pytest.importorskip("torch")
     x, dy = RNG.standard_normal((2, 3, 5, 2)), RNG.standard_normal((2, 9, 10, 2))
     tx = torch.tensor(channels_first(x), requires_grad=True)
@@ -95,7 +95,7 @@ def test_bilinear_against_torch() -> None:
 
 
 def test_enlarging_options_are_checked() -> None:
-    with pytest.raises(ValueError, match="mode must be one of bilinear, nearest"):
+    with pytest.raises(ValueError, match="mode must be one of 'nearest', 'bilinear'"):
         UpSample2D(2, "cubic")  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="UpSample2D: scale must be an integer >= 1"):
         UpSample2D(0)
@@ -104,7 +104,7 @@ def test_enlarging_options_are_checked() -> None:
 @pytest.mark.parametrize(
     ("shape", "expected"), [((4, 6), (4, 6)), ((-1, 3), (8, 3)), ((-1,), (24,)), ((2, 3, 4), (2, 3, 4)), (24, (24,))]
 )
-def test_reshape(shape: Any, expected: tuple[int, ...]) -> None:
+def test_reshape_matches_numpy(shape: Any, expected: tuple[int, ...]) -> None:
     x = np.arange(48.0).reshape(2, 2, 12)
     y, dx = run(Reshape(shape), x, np.arange(48.0).reshape(2, *expected))
     assert np.array_equal(y, x.reshape(2, *expected))
@@ -113,7 +113,7 @@ def test_reshape(shape: Any, expected: tuple[int, ...]) -> None:
 
 
 @pytest.mark.parametrize("shape", [(0, 3), (-2,), (-1, -1), (2.5,), "ab"])
-def test_reshape_refuses_sizes(shape: Any) -> None:
+def test_reshape_rejects_sizes(shape: Any) -> None:
     with pytest.raises(ValueError, match="Reshape"):
         Reshape(shape)
 
@@ -124,7 +124,7 @@ def test_reshape_keeps_the_number_of_entries(shape: tuple[int, ...]) -> None:
         Reshape(shape).out_shape((4, 6))
 
 
-def test_permute() -> None:
+def test_permute_reorders_axes() -> None:
     x = RNG.standard_normal((2, 3, 4, 5))
     y, dx = run(Permute((2, 0, 1)), x, RNG.standard_normal((2, 5, 3, 4)))
     assert y.shape == (2, 5, 3, 4)

@@ -54,12 +54,12 @@ batch_norm_3/var           2010         2,010  no
 total                                 142,850"""
 
 
-def test_layers() -> None:
+def test_summary_lists_layers() -> None:
     assert summary(MODEL) == SUMMARY
     assert repr(summary(MODEL)) == SUMMARY  # as a notebook shows it
 
 
-def test_costs() -> None:
+def test_summary_lists_costs() -> None:
     """Depths are 1 + ceil(log2 5), 1, 1 and 1 + log2 4; bytes those of what is read, of the parameters, of y."""
     net = Sequential([Flatten(), Residual(Sequential([Dense(4), ReLU()])), Dense(1, bias=False)])
     lines = summary(Model(net, MSE(), (2, 2)), cost=True).splitlines()
@@ -73,11 +73,11 @@ def test_costs() -> None:
     assert cells["total"] == ["24", "20", "47", "9", "228", "96"]
 
 
-def test_parameters() -> None:
+def test_parameter_table_lists_parameters() -> None:
     assert parameter_table(MODEL) == PARAMETERS
 
 
-def test_a_single_layer_is_a_model_too() -> None:
+def test_single_layer_is_a_model_too() -> None:
     assert summary(Model(Dense(1), MSE(), (3,))).splitlines()[2:] == [
         "input  3",
         "dense  1                4              3",
@@ -87,7 +87,7 @@ def test_a_single_layer_is_a_model_too() -> None:
     ]
 
 
-def test_a_model_without_parameters() -> None:
+def test_model_without_parameters() -> None:
     model = Model(Sequential([]), MSE(), ())
     assert summary(model).splitlines()[2:] == [
         "input  scalar",

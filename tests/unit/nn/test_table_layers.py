@@ -1,4 +1,4 @@
-"""The layers of networks for tables against their formulas, written out value by value."""
+"""Tabular layers, compared with their formulas."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ def test_columns_become_vectors() -> None:
     np.testing.assert_allclose(y, expected, rtol=1e-12)
 
 
-def test_unseen_and_missing_values_start_as_nothing() -> None:
+def test_unseen_and_missing_embeddings_start_at_zero() -> None:
     layout = Layout(TableEmbedding(PARTS).specs(tuple(Inputs(PARTS))))
     table = layout.views(layout.init(RNG, np.float64))["job/E"]
     assert not table[:2].any()
     assert table[2:].all()
 
 
-def test_an_index_beyond_float32_finds_its_row() -> None:
+def test_index_beyond_float32_finds_its_row() -> None:
     parts, row = [Input("id", (1,), size=2**24 + 3, dim=1)], 2**24 + 1  # float32 would round it
     table = np.zeros((2**24 + 3, 1), np.float32)
     table[row] = 7
@@ -44,8 +44,8 @@ def test_an_index_beyond_float32_finds_its_row() -> None:
     assert y.tolist() == [[7.0]]
 
 
-def test_other_samples_are_refused() -> None:
-    with pytest.raises(ValueError, match=r"samples of shape \(8,\), the parts age, job, basket, hour; got \(7,\)"):
+def test_wrong_sample_shape_is_rejected() -> None:
+    with pytest.raises(ValueError, match=r"samples of shape \(8,\) for the columns age, job, basket, hour; got \(7,\)"):
         TableEmbedding(PARTS).out_shape((7,))
     with pytest.raises(ValueError, match="at least one input"):
         TableEmbedding(())
@@ -53,7 +53,7 @@ def test_other_samples_are_refused() -> None:
         Members(2).out_shape((3, 4))
 
 
-def test_members_are_trained_apart_and_predict_together() -> None:
+def test_members_train_separately_and_average_predictions() -> None:
     z, y, w = RNG.standard_normal((5, 3, 4)), RNG.integers(0, 4, 5), RNG.random(5)
     one = SoftmaxCrossEntropy()
     loss, weight, dz = MemberMean(one)(z, y, w)

@@ -1,4 +1,4 @@
-"""Networks for tables learn what a linear model cannot, skip what lists lack, and refuse what is no table."""
+"""Tabular zoo models: feature interactions, list padding and input validation."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ TABLE = Inputs([Input("size", (1,)), Input("shape", (1,), size=6), Input("colour
 
 
 def pairs(rng: np.random.Generator) -> tuple[Array, Array]:
-    """Whether shape and colour are of a kind: neither of them tells anything by itself."""
+    """Generate rows whose label depends only on the interaction of shape and color."""
     shape, colour = rng.integers(0, 6, (2, ROWS))
     return np.column_stack([rng.standard_normal(ROWS), shape, colour]), (shape + colour) % 2
 
 
 def lists(length: int) -> Inputs:
-    """A price, a basket of up to so many items, and as many days."""
+    """Describe inputs with a price, a basket of items and a daily series."""
     return Inputs([Input("price", (1,)), Input("basket", (length,), size=ITEMS), Input("days", (length, 2))])
 
 
@@ -77,7 +77,7 @@ STEPWISE = {
 
 
 @pytest.mark.parametrize("build", PAIRED.values(), ids=PAIRED)
-def test_networks_find_what_columns_tell_only_together(build: Callable[..., Layer]) -> None:
+def test_networks_learn_feature_interactions(build: Callable[..., Layer]) -> None:
     assert accuracy_after(build(TABLE, 2), TABLE, pairs, 150) > 0.95
 
 
@@ -87,7 +87,7 @@ def test_lists_are_read_in_their_order(build: Callable[..., Layer]) -> None:
 
 
 @pytest.mark.parametrize("build", STEPWISE.values(), ids=STEPWISE)
-def test_room_for_longer_lists_changes_nothing(build: Callable[..., Layer]) -> None:
+def test_extra_list_padding_does_not_change_output(build: Callable[..., Layer]) -> None:
     x, _ = baskets(np.random.default_rng(1))
     basket, days = x[:, 1:7], x[:, 7:]
     wide = np.concatenate([x[:, :1], basket, np.zeros((ROWS, 3)), days, np.zeros((ROWS, 6))], axis=1)
@@ -104,12 +104,12 @@ def test_plain_numbers_are_columns_too() -> None:
 @pytest.mark.parametrize(
     ("build", "in_shape", "remedy"),
     [
-        (wide_deep, (28, 28, 1), "columns of a table"),
-        (dlrm, (4,), "Take dcn_v2"),
+        (wide_deep, (28, 28, 1), "needs tabular columns"),
+        (dlrm, (4,), "Use dcn_v2"),
         (list_gru, TABLE, lstm_classifier.__name__),
         (list_lstm, (4,), "data.columns"),
     ],
 )
-def test_what_is_no_such_table_is_refused(build: Callable[..., Layer], in_shape: Inputs, remedy: str) -> None:
+def test_unsupported_inputs_are_rejected(build: Callable[..., Layer], in_shape: Inputs, remedy: str) -> None:
     with pytest.raises(ValueError, match=remedy):
         build(in_shape, 2)

@@ -1,4 +1,4 @@
-"""State dicts of torchvision's networks, made up by name and shape, and by torch where it is installed."""
+"""Loading of synthetic and real PyTorch state dicts in torchvision's format."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ CASES: dict[str, tuple[str, tuple[int, ...], Shapes, dict[str, Any], int]] = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_every_tensor_finds_its_place(case: str) -> None:
+def test_every_tensor_is_mapped(case: str) -> None:
     name, in_shape, shapes, options, tensors = CASES[case]
     layout, state = Layout(ZOO[name](in_shape, 10, **options).specs(in_shape)), state_of(shapes)
     assert len(state) == tensors
@@ -98,7 +98,7 @@ def test_every_tensor_finds_its_place(case: str) -> None:
         assert found[ours].sum() == pytest.approx(state[theirs].sum(), rel=1e-3)
 
 
-def test_axes_are_turned() -> None:
+def test_weights_are_transposed() -> None:
     state = state_of(CASES["resnet18"][2])
     found = from_torchvision(layout_of("resnet18"), state)
     for f, c, i, j in [(0, 1, 2, 3), (63, 2, 6, 0)]:
@@ -121,19 +121,17 @@ def test_flattened_images_have_their_channels_last() -> None:
         assert first[(h * 2 + w) * 512 + c, unit] == state["classifier.0.weight"][unit, (c * 2 + h) * 2 + w]
 
 
-def test_the_head_may_be_ones_own() -> None:
+def test_head_can_be_skipped() -> None:
     layout, state = Layout(ZOO["resnet18"]((64, 64, 3), 3).specs((64, 64, 3))), state_of(CASES["resnet18"][2])
-    with pytest.raises(
-        ValueError, match=r"fc.weight \(10, 512\) does not fit dense_21/W \(512, 3\). .*without their head"
-    ):
+    with pytest.raises(ValueError, match=r"fc.weight \(10, 512\) does not fit dense_21/W \(512, 3\). .*head=False"):
         from_torchvision(layout, state)
     found = from_torchvision(layout, state, head=False)
     assert set(layout.shapes()) - set(found) == {"dense_21/W", "dense_21/b"}
 
 
-def test_what_does_not_match_is_named() -> None:
+def test_mismatches_are_reported() -> None:
     layout = layout_of("resnet34")
-    with pytest.raises(ValueError, match=r"The state dict has no layer1.2.bn1.bias. Is it of another depth"):
+    with pytest.raises(ValueError, match=r"The state dict has no layer1.2.bn1.bias. Check that the depth"):
         from_torchvision(layout, state_of(CASES["resnet18"][2]))
     shallow = layout_of("resnet18")
     with pytest.raises(ValueError, match=r"holds layer1.2.bn1.bias, which the network lacks"):
@@ -143,7 +141,7 @@ def test_what_does_not_match_is_named() -> None:
         torchvision_names(other)
 
 
-def test_a_configuration_may_start_from_such_a_file(tmp_path: Path) -> None:
+def test_config_can_start_from_state_dict(tmp_path: Path) -> None:
     state, path = state_of(CASES["resnet18"][2]), str(tmp_path / "resnet18.safetensors")
     save_file(state, path)
     layout = layout_of("resnet18")
@@ -221,7 +219,7 @@ def torch_vgg11(nn: Any, torch: Any) -> Any:
 
 
 @pytest.mark.parametrize(("name", "build"), [("resnet18", torch_resnet18), ("vgg11", torch_vgg11)])
-def test_networks_with_weights_of_torch_say_the_same(name: str, build: Any) -> None:
+def test_converted_network_matches_torch(name: str, build: Any) -> None:
     torch = pytest.importorskip("torch")
     torch.manual_seed(0)
     module = build(torch.nn, torch).eval()

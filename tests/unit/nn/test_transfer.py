@@ -1,4 +1,4 @@
-"""Frozen parameters, other heads, and weights taken where they fit."""
+"""Freezing parameters, replacing the head and loading pretrained weights."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from sparkdl import nn, optim
 from sparkdl._typing import Array
 from sparkdl.nn import Ctx, Model
 from sparkdl.nn.gradients import Gradients
-from sparkdl.nn.transforms.transfer import matching
+from sparkdl.nn.transforms.transfer import match_parameters
 from sparkdl.nn.zoo import ZOO
 from tests.catalogue import LAYERS, NETWORKS, LayerCase, NetworkCase
 
@@ -53,34 +53,34 @@ def gradient(model: Model, params: Array, first: bool = True) -> dict[str, Array
     ],
 )
 def test_patterns_choose_parameters_and_layers(patterns: list[str], chosen: set[str]) -> None:
-    assert matching(NAMES, patterns) == [name for name in NAMES if name in chosen]
+    assert match_parameters(NAMES, patterns) == [name for name in NAMES if name in chosen]
 
 
-def test_a_layer_deep_inside_is_chosen_with_all_it_holds() -> None:
+def test_nested_layer_pattern_selects_all_its_parameters() -> None:
     names = ["residual_3/body/conv2d_0/W", "residual_3/shortcut/conv2d_0/W", "residual_30/body/conv2d_0/W"]
-    assert matching(names, ["residual_3"]) == names[:2]
-    assert matching(names, ["*/body"]) == [names[0], names[2]]
-    assert matching(names, ["*", "!shortcut"]) == [names[0], names[2]]
-    assert matching([*names, "conv2d_0/W"], ["conv2d_0"]) == ["conv2d_0/W"]
+    assert match_parameters(names, ["residual_3"]) == names[:2]
+    assert match_parameters(names, ["*/body"]) == [names[0], names[2]]
+    assert match_parameters(names, ["*", "!shortcut"]) == [names[0], names[2]]
+    assert match_parameters([*names, "conv2d_0/W"], ["conv2d_0"]) == ["conv2d_0/W"]
 
 
-def test_a_pattern_that_matches_nothing_is_refused() -> None:
+def test_pattern_that_matches_nothing_is_rejected() -> None:
     with pytest.raises(ValueError, match=r"'cnov\*' matches no parameter. Layers with parameters: conv2d_0, "):
-        matching(NAMES, ["cnov*"])
+        match_parameters(NAMES, ["cnov*"])
 
 
 @pytest.mark.parametrize("first", [True, False])
 @pytest.mark.parametrize("patterns", [["conv*"], ["dense_7"], ["*/b", "*/gamma"], ["conv2d_3/W"]], ids=str)
-def test_the_others_get_the_gradient_they_would_get_anyway(patterns: list[str], first: bool) -> None:
+def test_freezing_does_not_change_other_gradients(patterns: list[str], first: bool) -> None:
     model, params = model_of()
     frozen, vec = nn.freeze(model, params, patterns)
     whole, part = gradient(model, params, first), gradient(frozen, vec, first)
-    assert set(part) == set(whole) - set(matching(NAMES, patterns))
+    assert set(part) == set(whole) - set(match_parameters(NAMES, patterns))
     for name, value in part.items():
         np.testing.assert_allclose(value, whole[name], rtol=1e-5, atol=1e-6, err_msg=name)
 
 
-def test_frozen_parameters_have_no_entries_anywhere() -> None:
+def test_frozen_parameters_are_excluded_from_flat_vector() -> None:
     model, params = model_of()
     frozen, vec = nn.freeze(model, params, ["*", "!dense_9"])
     assert vec.size == frozen.layout.size == frozen.layout.num_trainable == 6 * 3 + 3
@@ -92,7 +92,7 @@ def test_frozen_parameters_have_no_entries_anywhere() -> None:
     assert nn.parameter_table(frozen).count("frozen") == len(NAMES) - 2
 
 
-def test_they_keep_their_bits_through_training_and_come_back() -> None:
+def test_frozen_parameters_survive_training_and_thawing() -> None:
     model, params = model_of()
     frozen, vec = nn.freeze(model, params, ["conv*", "batch_norm_1"])
     frozen = pickle.loads(pickle.dumps(frozen))  # as it goes to the workers
@@ -112,8 +112,8 @@ def test_they_keep_their_bits_through_training_and_come_back() -> None:
 
 
 @pytest.mark.parametrize("relu", [True, False])
-def test_frozen_statistics_normalise_in_training_too(relu: bool) -> None:
-    """What lies behind them sees what it sees in evaluation; the affine part goes on learning."""
+def test_frozen_batch_norm_uses_running_statistics_in_training(relu: bool) -> None:
+    """gamma and beta remain trainable."""
     net = nn.Sequential([nn.Dense(4), nn.BatchNorm(), *([nn.ReLU()] if relu else []), nn.Dense(3)])
     model, params = model_of(net, (5,))
     frozen, vec = nn.freeze(model, params.astype(np.float64), ["*/mean", "*/var"])
@@ -127,14 +127,14 @@ def test_frozen_statistics_normalise_in_training_too(relu: bool) -> None:
     assert (loss(vec + 1e-6 * v) - loss(vec - 1e-6 * v)) / 2e-6 == pytest.approx(grad @ v, rel=1e-5)
 
 
-def test_a_pass_goes_back_only_as_far_as_something_learns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backward_stops_at_first_trainable_layer(monkeypatch: pytest.MonkeyPatch) -> None:
     model, params = model_of()
     frozen, vec = nn.freeze(model, params, ["conv*", "batch_norm*"])
     monkeypatch.setattr(nn.Conv2D, "backward", lambda *_: pytest.fail("nobody asked for this gradient"))
     gradient(frozen, vec)
 
 
-def test_a_layer_of_ones_own_may_be_frozen_between_others() -> None:
+def test_custom_layer_can_be_frozen() -> None:
     from tests.unit.nn.test_own_layer import Affine
 
     model, params = model_of(nn.Sequential([nn.Dense(4), Affine(5), nn.Dense(3)]), (2,))
@@ -164,7 +164,7 @@ def test_every_layer_may_be_frozen(case: LayerCase) -> None:
     np.testing.assert_allclose(*dxs, rtol=1e-10, atol=1e-12)
 
 
-def test_something_must_be_left_to_train() -> None:
+def test_freezing_everything_is_rejected() -> None:
     with pytest.raises(ValueError, match=r"\['\*'\] freezes all parameters"):
         nn.freeze(*model_of(), ["*"])
 
@@ -181,7 +181,7 @@ SEVERAL_HEADS = ("deepfm", "wide_deep")  # whose logits are added
 
 
 @pytest.mark.parametrize("case", NETWORKS, ids=lambda case: case.id)
-def test_networks_of_the_zoo_take_another_head(case: NetworkCase) -> None:
+def test_zoo_heads_can_be_replaced(case: NetworkCase) -> None:
     net, other = ZOO[case.id](case.in_shape, case.classes), ZOO[case.id](case.in_shape, 7)
     if case.id in SEVERAL_HEADS:
         with pytest.raises(ValueError, match="Build the network with the new head"):
@@ -202,12 +202,12 @@ def test_networks_of_the_zoo_take_another_head(case: NetworkCase) -> None:
     ],
     ids=["dense", "sequential", "graph"],
 )
-def test_heads_are_found_behind_what_has_no_parameters(net: nn.Layer, expected: nn.Layer | None) -> None:
+def test_head_is_found_before_parameterless_layers(net: nn.Layer, expected: nn.Layer | None) -> None:
     expected = expected or nn.Sequential([nn.Dense(3), nn.ReLU(), nn.Dense(5), nn.Tanh()])
     assert nn.replace_head(net, 5) == expected
 
 
-def test_a_head_may_be_any_layer() -> None:
+def test_head_may_be_any_layer() -> None:
     head = nn.Sequential([nn.Dense(8), nn.ReLU(), nn.Dense(2)])
     assert nn.replace_head(nn.Sequential([nn.Flatten(), nn.Dense(3)]), head) == nn.Sequential([nn.Flatten(), head])
 
@@ -221,12 +221,12 @@ def test_a_head_may_be_any_layer() -> None:
     ],
     ids=["norm", "nothing", "merged"],
 )
-def test_nets_without_a_dense_end_are_refused(net: nn.Layer) -> None:
+def test_nets_without_a_dense_end_are_rejected(net: nn.Layer) -> None:
     with pytest.raises(ValueError, match="last layer with parameters must be a Dense layer"):
         nn.replace_head(net, 5)
 
 
-def test_weights_are_taken_where_they_fit() -> None:
+def test_matching_weights_are_loaded() -> None:
     model, params = model_of()
     tensors: dict[str, Any] = {name: np.full(a.shape, 9.0) for name, a in model.layout.views(params).items()}
     tensors["dense_9/W"], tensors["old"] = np.zeros((6, 10)), np.zeros(2)
@@ -248,7 +248,7 @@ def test_weights_are_taken_where_they_fit() -> None:
     )
 
 
-def test_the_head_may_be_for_other_classes() -> None:
+def test_head_may_be_for_other_classes() -> None:
     model, params = model_of()
     other, theirs = model_of(nn.replace_head(NET, 8))
     report = nn.take_weights(model.layout, params, other.layout.views(theirs))
@@ -258,13 +258,13 @@ def test_the_head_may_be_for_other_classes() -> None:
 
 
 @pytest.mark.parametrize("partial", [True, False])
-def test_weights_of_something_else_are_refused(partial: bool) -> None:
+def test_unrelated_weights_are_rejected(partial: bool) -> None:
     model, params = model_of()
     with pytest.raises(ValueError, match=r"do not fit the net, .*: 0 of .* parameters taken; missing: conv2d_0/W"):
         nn.take_weights(model.layout, params, {"x": np.zeros(3)}, partial=partial)
 
 
-def test_a_state_dict_of_torchvision_serves_other_classes() -> None:
+def test_torchvision_weights_load_for_other_classes() -> None:
     from tests.unit.nn.test_torchvision_weights import resnet_shapes
 
     state = {name: RNG.standard_normal(s) for name, s in resnet_shapes((2, 2, 2, 2), 2, classes=1000).items()}

@@ -16,7 +16,7 @@ RNG = np.random.default_rng(31)
 
 
 def run(layer: Layer, x: Array, dy: Array | None = None) -> tuple[Array, Array, dict[str, Array], dict[str, Array]]:
-    """y, dx, the parameters and their gradients."""
+    """Run a layer and return its output with any requested gradients."""
     p = {name: RNG.standard_normal(spec.shape) for name, spec in layer.specs(x.shape[1:]).items()}
     y, cache = layer.forward(p, x, Ctx(train=True))
     g = {name: np.zeros_like(a) for name, a in p.items()}
@@ -38,7 +38,7 @@ CONVOLUTIONS: dict[str, tuple[Conv3D, dict[str, Any]]] = {
 
 @pytest.mark.parametrize("few", [True, False], ids=["sample-by-sample", "at-once"])
 @pytest.mark.parametrize(("layer", "options"), CONVOLUTIONS.values(), ids=CONVOLUTIONS)
-def test_convolution_against_torch(
+def test_convolution_matches_torch(
     layer: Conv3D, options: dict[str, Any], few: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     torch = pytest.importorskip("torch")
@@ -59,7 +59,7 @@ def test_convolution_against_torch(
     np.testing.assert_allclose(g["b"], expected[2].numpy(), rtol=1e-10, atol=1e-10)
 
 
-def test_convolution_by_its_definition() -> None:
+def test_convolution_matches_definition() -> None:
     x, layer = RNG.standard_normal((2, 4, 5, 5, 3)), Conv3D(2, (2, 3, 2), (2, 1, 1), "valid")
     y, _, p, _ = run(layer, x)
     windows = np.lib.stride_tricks.sliding_window_view(x, (2, 3, 2), (1, 2, 3))[:, ::2]
@@ -76,7 +76,7 @@ POOLS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("options", POOLS.values(), ids=POOLS)
 @pytest.mark.parametrize("kind", ["max", "gaps", "average", "average-of-padding"])
-def test_pooling_against_torch(options: dict[str, Any], kind: str) -> None:
+def test_pooling_matches_torch(options: dict[str, Any], kind: str) -> None:
     torch = pytest.importorskip("torch")
     x = RNG.integers(-2, 2, (3, 5, 6, 7, 2)).astype(np.float64)  # many ties
     tx = torch.tensor(channels_first(x), requires_grad=True)
@@ -96,7 +96,7 @@ def test_pooling_against_torch(options: dict[str, Any], kind: str) -> None:
     np.testing.assert_allclose(dx, channels_last(expected.numpy()), rtol=1e-12, atol=1e-12)
 
 
-def test_pooling_by_its_definition() -> None:
+def test_pooling_matches_definition() -> None:
     x = RNG.standard_normal((2, 4, 6, 6, 3))
     blocks = x.reshape(2, 2, 2, 3, 2, 3, 2, 3)
     np.testing.assert_array_equal(run(MaxPool3D(), x)[0], blocks.max((2, 4, 6)))
@@ -127,7 +127,7 @@ def test_options_are_checked(make: Any, message: str) -> None:
         make()
 
 
-def test_batch_norm_goes_into_the_convolution_before_it() -> None:
+def test_batch_norm_folds_into_conv3d() -> None:
     from sparkdl.nn import MSE, Model, Sequential, for_inference
 
     class AnyLoss(MSE):

@@ -1,4 +1,4 @@
-"""The networks of the zoo: parameter counts known from elsewhere, options on and off, refusals, and that they learn."""
+"""Zoo models: published parameter counts, options, validation and learning."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def kinds(net: Layer) -> list[type]:
 
 
 def leaves(net: Layer, in_shape: tuple[int, ...]) -> list[Layer]:
-    """The layers that are no containers, in the order of their forward passes."""
+    """List the leaf layers in forward order."""
     if not isinstance(net, Container):
         return [net]
     return [leaf for _, child, shape in net.children(in_shape) for leaf in leaves(child, shape)]
@@ -69,7 +69,7 @@ def test_networks_have_the_published_numbers_of_parameters(case: NetworkCase) ->
 
 
 @pytest.mark.parametrize(("depth", "millions"), [(20, 0.27), (32, 0.46), (44, 0.66), (56, 0.85), (110, 1.7)])
-def test_small_residual_networks_add_up(depth: int, millions: float) -> None:
+def test_cifar_resnet_parameter_counts_match_formula(depth: int, millions: float) -> None:
     n = (depth - 2) // 6  # blocks of two convolutions in each of three stages
     blocks = sum(9 * w * w * 2 * n + 4 * w * n for w in (16, 32, 64)) - 9 * (
         16 * 32 + 32 * 64
@@ -101,7 +101,7 @@ def test_networks_take_small_and_large_images(name: str, in_shape: tuple[int, ..
         (inception_v3, {35: 8, 75: 1, 299: 8}),
     ],
 )
-def test_the_stem_goes_by_the_size_of_the_images(build: Callable[..., Layer], sizes: dict[int, int]) -> None:
+def test_stem_depends_on_image_size(build: Callable[..., Layer], sizes: dict[int, int]) -> None:
     """Side of the images -> side of what the last pooling sees."""
     for side, last in sizes.items():
         net, shape = build((side, side, 3), 10), (side, side, 3)
@@ -111,7 +111,7 @@ def test_the_stem_goes_by_the_size_of_the_images(build: Callable[..., Layer], si
 
 
 @pytest.mark.parametrize(("build", "stem"), [(alexnet, (11, 4)), (resnet18, (7, 2)), (vgg11, (3, 1))])
-def test_large_images_meet_the_stem_of_the_paper(build: Callable[..., Layer], stem: tuple[int, int]) -> None:
+def test_large_images_use_original_stem(build: Callable[..., Layer], stem: tuple[int, int]) -> None:
     first, small = (leaves(build((side, side, 3), 2), (side, side, 3))[0] for side in (224, 32))
     assert isinstance(first, Conv2D)
     assert isinstance(small, Conv2D)
@@ -207,7 +207,7 @@ def test_dropout_is_an_option_that_changes_nothing_else(build: Callable[..., Lay
     assert len(dropped) > len(plain)
 
 
-def test_the_width_of_mobilenet_scales_its_filters() -> None:
+def test_width_of_mobilenet_scales_its_filters() -> None:
     # Keras' summary of MobileNet at alpha = 0.25: 475,544 parameters of which 5,472 are statistics.
     assert Layout(mobilenet_v1((224, 224, 3), 1000, width=0.25).specs((224, 224, 3))).num_trainable == 470_072
 
@@ -234,16 +234,16 @@ def test_options_are_off_unless_asked_for(build: Callable[..., Layer]) -> None:
         (lambda: lenet5((8, 8, 1), 10), r"Conv2D: a window of \(5, 5\)"),
         (lambda: lenet5((), 10), r"Conv2D expects samples of shape \(H, W, C\)"),
         (lambda: mlp((4,), 0), "units must be an integer of at least 1"),
-        (lambda: mlp((4,), 2, dropout=1.5), "the rate is a probability"),
+        (lambda: mlp((4,), 2, dropout=1.5), "the rate must be a probability"),
         (lambda: inception_v3((64, 64, 3), 2), r"Conv2D: a window of \(3, 3\)"),
         (lambda: resnet18((32,), 2), r"Conv2D expects samples of shape \(H, W, C\)"),
-        (lambda: mobilenet_v1((32, 32, 3), 2, width=0), "the factor of the filters must be finite and above 0"),
+        (lambda: mobilenet_v1((32, 32, 3), 2, width=0), "width must be finite and above 0"),
         (lambda: lstm_classifier((6,), 2), r"sequences \(T, D\), or tokens \(T,\) with their vocabulary"),
         (lambda: lstm_classifier((6, 4), 2, vocabulary=9), r"got samples of shape \(6, 4\) with vocabulary=9"),
-        (lambda: transformer_classifier((6, 4), 2, padding=True), "give the size of their vocabulary"),
+        (lambda: transformer_classifier((6, 4), 2, padding=True), "requires token ids"),
     ],
 )
-def test_what_does_not_fit_is_refused_when_built(build: Callable[[], Layer], message: str) -> None:
+def test_invalid_shape_or_option_is_rejected_at_build(build: Callable[[], Layer], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         build()
 

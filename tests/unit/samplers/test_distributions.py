@@ -1,4 +1,4 @@
-"""Distributions of settings: what they give for uniform numbers, and on a grid."""
+"""Quantiles and grids of hyperparameter distributions."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_integers_and_choices_are_equally_frequent() -> None:
     assert octaves == {1: 2000, 2: 2000, 3: 2000}
 
 
-def test_numbers_are_short_and_within_their_limits() -> None:
+def test_floats_are_rounded_and_within_bounds() -> None:
     narrow = LogUniform(0.123456, 0.123458)
     assert {narrow.at(u) for u in EVENLY} == {0.123458}  # 0.1235 lies outside: the nearer end
     assert all((x := Uniform(0, 1).at(u)) == float(f"{x:.4g}") for u in EVENLY)
@@ -46,22 +46,22 @@ def test_numbers_are_short_and_within_their_limits() -> None:
     ],
     ids=str,
 )
-def test_a_grid_has_the_ends_and_each_value_once(distribution: Distribution, values: Any) -> None:
+def test_grid_includes_bounds_without_duplicates(distribution: Distribution, values: Any) -> None:
     assert distribution.spread(3) == pytest.approx(values)
 
 
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: Uniform(1, 1), "lower one first"),
-        (lambda: LogUniform(0, 1), "begin above 0"),
+        (lambda: Uniform(1, 1), "low < high"),
+        (lambda: LogUniform(0, 1), "must be above 0"),
         (lambda: Uniform(0, float("inf")), "finite"),
         (lambda: Integers(1, 2.5), "integers"),
-        (lambda: OneOf(()), "no value"),
+        (lambda: OneOf(()), "at least one value"),
         (lambda: Space.of({"optimizer.lr": 0.1}), "optimizer.lr: give a list"),  # type: ignore[dict-item]
     ],
 )
-def test_what_is_no_distribution_is_refused(make: Any, message: str) -> None:
+def test_invalid_distribution_is_rejected(make: Any, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         make()
 

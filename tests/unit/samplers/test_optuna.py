@@ -13,14 +13,14 @@ from sparkdl.samplers import OptunaSearch, Trial
 optuna = pytest.importorskip("optuna")
 
 
-def test_it_learns_from_the_trials() -> None:
+def test_optuna_learns_from_finished_trials() -> None:
     found = play(OptunaSearch(40), PROBLEM, slots=2)
     early, late = (sorted(f.cost for f in part)[5] for part in (found[:10], found[-10:]))
     assert late < early
     assert {type(value) for value in found[0].trial.values.values()} == {float, int, str}
 
 
-def test_a_search_that_goes_on_tells_it_what_came_before(tmp_path: Path) -> None:
+def test_resumed_search_reports_earlier_trials_to_optuna(tmp_path: Path) -> None:
     def cost(trial: Trial) -> float:
         return math.inf if trial.number == 2 else distance(trial)
 
@@ -36,8 +36,8 @@ def test_a_search_that_goes_on_tells_it_what_came_before(tmp_path: Path) -> None
     assert {n: values.get(n) for n in expected if n < 8} == {n: c for n, c in expected.items() if n < 8}
 
 
-def test_wrong_names_and_options_are_refused() -> None:
-    with pytest.raises(ValueError, match=r"sampler is one of .*TPESampler.*; got 'TPE'"):
+def test_wrong_names_and_options_are_rejected() -> None:
+    with pytest.raises(ValueError, match=r"sampler must be one of .*TPESampler.*; got 'TPE'"):
         OptunaSearch(sampler="TPE").begin(PROBLEM)
-    with pytest.raises(ValueError, match="options are the arguments of TPESampler"):
+    with pytest.raises(ValueError, match="options must be arguments of TPESampler"):
         OptunaSearch(options={"x": 1}).begin(PROBLEM)

@@ -1,4 +1,4 @@
-"""Search algorithms against made-up results: which trials they choose, whatever the order in which trials end."""
+"""Search algorithms, driven by synthetic results that arrive in random order."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from sparkdl.samplers import (
     SuccessiveHalving,
     Trial,
 )
-from sparkdl.samplers.mutations import mutated
+from sparkdl.samplers.mutations import mutate_layers
 
 SPACE = Space.of({"optimizer.lr": LogUniform(1e-4, 1), "model.units": Integers(4, 64), "loss": ["a", "b"]})
 PROBLEM = SearchProblem(SPACE, seed=3)
@@ -50,7 +50,7 @@ NETWORKS = SearchProblem(Space(), 3, layers=LAYERS, work=work)
 
 
 def distance(trial: Trial) -> float:
-    """The best rate is 0.01; whoever is trained longer is better."""
+    """Synthetic cost that is lowest at a learning rate of 0.01 and falls with longer training."""
     return abs(math.log10(trial.values.get("optimizer.lr", 1.0)) + 2) - trial.share
 
 
@@ -62,7 +62,7 @@ def play(
     done: list[Finished] | None = None,
     most: int = 10_000,
 ) -> list[Finished]:
-    """The whole search on so many slots; which of the running trials ends next is random."""
+    """Simulate a search in which the running trials finish in random order."""
     rng, next_trial = np.random.default_rng(slots), sampler.begin(problem)
     finished, running = list(done or []), list[Trial]()
     while len(finished) < most:
@@ -87,7 +87,7 @@ SAMPLERS = {
 
 
 @pytest.mark.parametrize("name", SAMPLERS)
-def test_the_number_of_slots_changes_no_trial(name: str) -> None:
+def test_number_of_slots_changes_no_trial(name: str) -> None:
     sampler, problem = SAMPLERS[name]
 
     def cost(trial: Trial) -> float:
@@ -98,14 +98,14 @@ def test_the_number_of_slots_changes_no_trial(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", [*SAMPLERS, "asha"])
-def test_a_search_goes_on_from_its_records(name: str) -> None:
+def test_search_resumes_from_records(name: str) -> None:
     sampler, problem = SAMPLERS.get(name, (SuccessiveHalving(20), PROBLEM))
     whole = play(sampler, problem)
     for cut in range(0, len(whole), 5):
         assert play(sampler, problem, done=whole[:cut]) == whole
 
 
-def test_the_first_random_trial_has_the_settings_as_they_are() -> None:
+def test_first_random_trial_is_baseline() -> None:
     trials = [found.trial for found in play(RandomSearch(4), PROBLEM)]
     assert trials[0].values == {}
     assert all(trial.values.keys() == SPACE.distributions.keys() for trial in trials[1:])
@@ -113,7 +113,7 @@ def test_the_first_random_trial_has_the_settings_as_they_are() -> None:
     assert all(a.trial.values != b for a, b in zip(other[1:], [t.values for t in trials[1:]], strict=True))
 
 
-def test_a_grid_has_every_combination_once() -> None:
+def test_grid_has_every_combination_once() -> None:
     values = [tuple(found.trial.values.values()) for found in play(GridSearch(2), PROBLEM)]
     assert sorted(values) == [(lr, units, loss) for lr in (1e-4, 1.0) for units in (4, 64) for loss in ("a", "b")]
 
@@ -138,19 +138,19 @@ def test_halving_trains_few_to_the_end_and_the_best_among_them(slots: int) -> No
     assert sum(shares.values()) < 16  # whole trainings, for 64 trials
 
 
-def test_halving_trains_one_to_the_end_however_few_there_are() -> None:
+def test_halving_always_completes_one_trial() -> None:
     found = play(SuccessiveHalving(2), PROBLEM)
     assert [f.trial.share for f in found] == [1 / 16, 1 / 16, 1 / 4, 1]
 
 
 @pytest.mark.parametrize("sampler", [SuccessiveHalving(9), PopulationBased(4, 3), Evolution(12, population=4)], ids=str)
-def test_a_search_of_which_every_trial_fails_ends(sampler: Sampler) -> None:
+def test_search_of_which_every_trial_fails_ends(sampler: Sampler) -> None:
     problem = NETWORKS if isinstance(sampler, Evolution) else PROBLEM
     found = play(sampler, problem, lambda trial: math.inf, slots=2)
     assert {f.trial.source for f in found} == {None}
 
 
-def test_the_worst_of_a_population_take_over_the_best() -> None:
+def test_worst_members_copy_best_members() -> None:
     found = play(PopulationBased(8, 3), PROBLEM)
     first = sorted((f for f in found if f.trial.share == 1 / 3), key=lambda f: f.cost)
     second = {f.trial.number: f.trial for f in found if f.trial.share == 2 / 3}
@@ -167,7 +167,7 @@ def test_the_worst_of_a_population_take_over_the_best() -> None:
         assert (new["model.units"], new["loss"]) == (old["model.units"], old["loss"])
 
 
-def test_evolution_comes_closer_to_its_aim_than_chance() -> None:
+def test_evolution_beats_random_mutation() -> None:
     aim = 4 * (work({}) or 0)  # as large as a network may become
 
     def cost(trial: Trial) -> float:
@@ -181,18 +181,18 @@ def test_evolution_comes_closer_to_its_aim_than_chance() -> None:
 
 
 def test_evolution_needs_a_list_of_layers() -> None:
-    with pytest.raises(ValueError, match="no list of layers"):
+    with pytest.raises(ValueError, match="is a list of layers"):
         Evolution().begin(PROBLEM)
 
 
-def test_changed_networks_keep_their_outputs() -> None:
+def test_mutations_keep_output_layer() -> None:
     layers, seen = LAYERS, set[str]()
     for seed in range(300):
-        new = mutated(layers, np.random.default_rng(seed))
+        new = mutate_layers(layers, np.random.default_rng(seed))
         assert new != layers
         assert new[-1] == LAYERS[-1]
         seen.add(json.dumps(new))
         if work({LAYERS_KEY: new}) is not None and len(new) < 30:
             layers = new  # type: ignore[assignment]
     assert len(seen) > 250
-    assert mutated([encode(Dense(2))], np.random.default_rng(0)) == (encode(Dense(2)),)
+    assert mutate_layers([encode(Dense(2))], np.random.default_rng(0)) == (encode(Dense(2)),)

@@ -1,4 +1,4 @@
-"""Several networks as one model, and one small network in their place."""
+"""Ensembles and knowledge distillation."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def fits(rows: Any, spec: sparkdl.DataSpec, nets: list[Any], **settings: Any) ->
 
 
 @pytest.mark.parametrize("kind", ["classes", "values", "members"])
-def test_an_ensemble_predicts_the_mean_and_is_a_model_like_any_other(kind: str, tmp_path: Path) -> None:
+def test_ensemble_predicts_the_mean_and_is_a_model_like_any_other(kind: str, tmp_path: Path) -> None:
     if kind == "members":
         rows: Any = people()
         models = fits(rows, TABLE, [TABULAR, TABULAR])
@@ -50,7 +50,7 @@ def test_an_ensemble_predicts_the_mean_and_is_a_model_like_any_other(kind: str, 
     assert loaded.evaluate(rows) == whole.evaluate(rows)
 
 
-def test_networks_with_and_without_members_go_together() -> None:
+def test_plain_and_multi_member_networks_can_be_combined() -> None:
     rows = people()
     two = fits(rows, TABLE, [TABULAR])[0]
     info = two.data
@@ -67,7 +67,7 @@ def test_networks_with_and_without_members_go_together() -> None:
     np.testing.assert_allclose(whole.predict(rows), (two.predict(rows) + plain.predict(rows)) / 2, rtol=1e-5)
 
 
-def test_models_of_other_data_do_not_go_together() -> None:
+def test_incompatible_models_are_rejected() -> None:
     a = fits(blobs(40), SPEC, [nn.Dense(3)])[0]
     b = fits(blobs(40, width=5), SPEC, [nn.Dense(3)])[0]
     with pytest.raises(ConfigError, match="model 1 differs from the first"):
@@ -76,7 +76,7 @@ def test_models_of_other_data_do_not_go_together() -> None:
         ensemble([])
 
 
-def test_members_are_trained_side_by_side() -> None:
+def test_fit_ensemble_trains_all_members() -> None:
     rows, training = blobs(80), Training(epochs=2, seed=5)
     plain = sparkdl.DataSpec(("features",), "label")  # without validation rows
     net = nn.Sequential((nn.Dense(4), nn.Tanh(), nn.Dense(3)))
@@ -91,7 +91,7 @@ def test_members_are_trained_side_by_side() -> None:
 
 @pytest.mark.parametrize("members", [None, 3])
 @pytest.mark.parametrize("kind", ["classes", "values"])
-def test_the_gradient_of_a_taught_loss_is_that_of_its_value(kind: str, members: int | None) -> None:
+def test_distillation_gradient_matches_finite_differences(kind: str, members: int | None) -> None:
     rng, rows = np.random.default_rng(0), 4
     inner: nn.Loss = nn.SoftmaxCrossEntropy() if kind == "classes" else nn.MSE()
     loss = inner if members is None else nn.MemberMean(inner)
@@ -107,8 +107,8 @@ def test_the_gradient_of_a_taught_loss_is_that_of_its_value(kind: str, members: 
     assert (up - down) / 2e-5 == pytest.approx(float((dz * step).sum()), rel=1e-6)
 
 
-def test_a_student_that_learns_from_its_teacher_alone_comes_to_predict_the_same() -> None:
-    """Its labels are noise, so that the teacher's share is what it can have learnt from."""
+def test_student_learns_teacher_predictions() -> None:
+    """The labels are noise, so only the teacher carries signal."""
     rows = blobs(200)
     teacher = fits(rows, SPEC, [nn.Dense(3)], optimizer=Adam(0.1))[0]
     noise = rows.set_column(1, "label", [np.random.default_rng(1).integers(3, size=200)])
@@ -123,7 +123,7 @@ def test_a_student_that_learns_from_its_teacher_alone_comes_to_predict_the_same(
     assert text[-1].split() == ["parameters", "21", "21"]
 
 
-def test_an_ensemble_becomes_one_small_network() -> None:
+def test_ensemble_distills_into_small_network() -> None:
     rows = people(400)
     teacher = fit_ensemble(rows, TABULAR, TABLE, 2, training=Training(epochs=12, batch_size=32))
     net = TabularRecipe({"members": 1, "hidden": 8, "dim": 3})

@@ -1,4 +1,4 @@
-"""Searches without Spark: what they find, what fails in them, and how they go on."""
+"""Hyperparameter search without Spark: results, failures and resumption."""
 
 from __future__ import annotations
 
@@ -46,8 +46,8 @@ def find(space: Any = None, net: Any = "mlp", rows: Any = ROWS, **settings: Any)
     return search(rows, net, SPEC, SPACE if space is None else space, **given)
 
 
-def test_the_best_trial_is_what_its_settings_give_anywhere_else(tmp_path: Path) -> None:
-    """A fit with the settings to paste has the same bits, though the trial came to them in two steps."""
+def test_best_settings_reproduce_best_model(tmp_path: Path) -> None:
+    """The weights are bitwise equal, although the trial was trained in two stages."""
     halving = SuccessiveHalving(6, reduction=2, rungs=2)
     found = find(sampler=halving, schedule=Cosine())
     pasted = tomllib.loads(found.to_toml())
@@ -82,7 +82,7 @@ def test_results_are_a_table_with_the_best_first() -> None:
 
 
 @pytest.mark.parametrize("net", ["mlp", nn.zoo.mlp])
-def test_settings_that_win_as_they_are_have_values_like_others(net: Any) -> None:
+def test_winning_baseline_reports_its_values(net: Any) -> None:
     space = {"optimizer.lr": [1e-9], "model.hidden": [[4]], "training.batch_size": [16], "loss.label_smoothing": [0.5]}
     found = find(space, net, sampler=RandomSearch(2), monitor="val_accuracy")
     assert found.best.trial.values == {}
@@ -96,7 +96,7 @@ def test_settings_that_win_as_they_are_have_values_like_others(net: Any) -> None
     }
 
 
-def test_a_person_who_looks_gets_a_line_for_each_trial(
+def test_notebook_prints_one_line_per_trial(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     find(sampler=RandomSearch(2))
@@ -109,7 +109,7 @@ def test_a_person_who_looks_gets_a_line_for_each_trial(
     assert err == ""
 
 
-def test_the_same_seed_gives_the_same_trials_on_any_slots() -> None:
+def test_same_seed_gives_the_same_trials_on_any_slots() -> None:
     one, three = (find(slots=slots) for slots in (1, 3))
     assert [(r.trial, r.score) for r in one.records] == [(r.trial, r.score) for r in three.records]
     other = find(training=Training(epochs=4, seed=3))
@@ -118,20 +118,20 @@ def test_the_same_seed_gives_the_same_trials_on_any_slots() -> None:
     }
 
 
-def test_failed_trials_tell_why_and_the_search_goes_on() -> None:
+def test_failed_trials_are_recorded_and_search_continues() -> None:
     """On processes, of which one is killed."""
     ways = ["diverges", "killed", "cannot be built", "well"]
-    found = find({"model.how": ways}, fragile, sampler=GridSearch(), master="processes")
+    found = find({"model.how": ways}, fragile, sampler=GridSearch(), backend="processes")
     assert found.best.trial.values["model.how"] == "well"
     errors = {r.trial.values["model.how"]: r.error for r in found.records}
     assert errors["well"] is None
     assert "must be finite" in str(errors["diverges"])
-    assert errors["killed"] == "its process has ended with exit code -9"
+    assert errors["killed"] == "the trial process ended with exit code -9"
     assert "there is no such network" in str(errors["cannot be built"])
     assert "3 failed; trial " in str(found)
 
 
-def test_a_network_may_need_values_of_the_space() -> None:
+def test_search_space_can_supply_required_builder_argument() -> None:
     def build(in_shape: nn.Shape, classes: int, units: int) -> nn.Layer:
         return nn.Sequential((nn.Dense(units), nn.ReLU(), nn.Dense(classes)))
 
@@ -140,7 +140,7 @@ def test_a_network_may_need_values_of_the_space() -> None:
     assert found.settings["model"]["units"] in (3, 5)
 
 
-def test_a_search_of_failures_alone_tells_the_first_ones() -> None:
+def test_search_raises_if_all_trials_fail() -> None:
     with pytest.raises(TrainingError, match=r"All 2 trials have failed. trial 0: .*no such network.*; trial 1: "):
         find({"model.how": ["cannot be built", "diverges"]}, fragile, sampler=GridSearch())
 
@@ -157,7 +157,7 @@ def stopping(records: list[TrialRecord], after: int) -> Any:
 
 
 @pytest.mark.parametrize("sampler", [SuccessiveHalving(8, reduction=2, rungs=3), PopulationBased(4, 2)], ids=str)
-def test_a_search_that_was_stopped_goes_on_and_repeats_nothing(sampler: Any, tmp_path: Path) -> None:
+def test_interrupted_search_resumes_without_repeating_trials(sampler: Any, tmp_path: Path) -> None:
     common: dict[str, Any] = {"sampler": sampler, "slots": 1}
     whole, first, second = find(**common), list[TrialRecord](), list[TrialRecord]()
     with pytest.raises(Interrupted, match="the search was interrupted after 5 trials") as caught:
@@ -174,7 +174,7 @@ def test_a_search_that_was_stopped_goes_on_and_repeats_nothing(sampler: Any, tmp
     assert {p.name for p in (tmp_path / "search").iterdir()} == {"best", "search.json"}
 
 
-def test_the_folder_of_another_search_is_refused(tmp_path: Path) -> None:
+def test_folder_of_another_search_is_rejected(tmp_path: Path) -> None:
     folder = str(tmp_path / "search")
     find(folder=folder, sampler=RandomSearch(1))
     assert len(find(folder=folder, sampler=RandomSearch(2)).records) == 2  # more trials are no other search
@@ -198,15 +198,15 @@ def test_the_folder_of_another_search_is_refused(tmp_path: Path) -> None:
         ({"training.batch_size": Uniform(1, 9)}, {}, "training.batch_size must be an integer >= 1; got 1.0"),
         ({"model.units": [8]}, {}, "unknown key model.units"),
         ({"model.units": [8]}, {"net": fragile}, "unknown key model.units; valid keys: how"),
-        ({"model.units": [8]}, {"net": nn.Dense(3)}, "this one is built"),
+        ({"model.units": [8]}, {"net": nn.Dense(3)}, "already built"),
         ({"loss.label_smoothing": [0.1]}, {}, "set tune.monitor"),
-        ({}, {}, "names nothing to try"),
+        ({}, {}, "search space is empty"),
         (SPACE, {"monitor": "val_acc", "mode": "max"}, "must name one of loss, accuracy, val_loss, val_accuracy"),
-        (SPACE, {"spec": sparkdl.DataSpec(("features",), "label")}, "there are none. Set data.valid_fraction"),
+        (SPACE, {"spec": sparkdl.DataSpec(("features",), "label")}, "Set data.valid_fraction"),
     ],
     ids=lambda value: None if isinstance(value, dict) else value[:30],
 )
-def test_mistakes_show_before_any_trial(space: Any, settings: dict[str, Any], message: str) -> None:
+def test_invalid_search_is_rejected_before_any_trial(space: Any, settings: dict[str, Any], message: str) -> None:
     given = {"net": "mlp", "spec": SPEC} | settings
     with pytest.raises(ConfigError, match=message.replace("?", r"\?")):
         search(ROWS, given.pop("net"), given.pop("spec"), space, **given)
@@ -218,7 +218,7 @@ def people(rows: int = 240) -> pa.Table:
     return pa.table({"age": age, "job": job, "y": np.where((age > 50) | (job == "a"), "yes", "no")})
 
 
-def test_a_network_with_settings_of_its_own_keeps_all_others() -> None:
+def test_search_keeps_unsearched_preset_defaults() -> None:
     table, spec = people(), sparkdl.DataSpec(("age", "job"), "y")
     space = {"optimizer.lr": [0.02], "model.members": [2], "model.hidden": [8]}
     found = search(table, "tabular", spec, space, sampler=GridSearch(), training=Training(epochs=2))
@@ -238,7 +238,7 @@ def test_a_network_with_settings_of_its_own_keeps_all_others() -> None:
 
 
 def from_dict_tune(choice: Sequence[Any]) -> Any:
-    """A search with one trial, as a configuration has it."""
+    """Build a TuneConfig with a single trial."""
     key, value = choice
     table = {"sampler": "grid", "space": {key: [value]}}
     return from_dict({"data": {"train": "x", "features": ["x"], "label": "y"}, "tune": table}).tune

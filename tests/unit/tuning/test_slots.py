@@ -1,4 +1,4 @@
-"""Places where trials run."""
+"""Copying the dataset to the hosts that run trials."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ import pytest
 
 from sparkdl.data import Handle, spool_local
 from sparkdl.data.shards.shard import Shard
-from sparkdl.tuning.spark_slots import handle_here
+from sparkdl.tuning.spark_slots import localize_shard
 from tests.support.reference import blobs
 from tests.support.search_cases import SPEC
 
 
 class Part:
-    """As a broadcast gives it to a task."""
+    """Stand-in for a broadcast chunk."""
 
     def __init__(self, data: bytes) -> None:
         self.data = data
@@ -32,9 +32,9 @@ def test_hosts_without_the_shard_write_it_from_its_parts(tmp_path: Path, monkeyp
         files = [Path(piece.path).read_bytes() for piece in (handle.train, handle.valid)]
         parts = [Part(data[at : at + 5000]) for data in files for at in range(0, len(data), 5000)]
         monkeypatch.setenv("SPARK_LOCAL_DIRS", str(tmp_path / "here"))
-        here: Handle = handle_here(handle, parts)
+        here: Handle = localize_shard(handle, parts)
         for piece, data in zip((here.train, here.valid), files, strict=True):
             assert Path(piece.path).is_relative_to(tmp_path / "here")
             assert Path(piece.path).read_bytes() == data
             Shard.open(piece).close()
-        assert handle_here(handle, ()) == handle
+        assert localize_shard(handle, ()) == handle

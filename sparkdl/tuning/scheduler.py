@@ -1,4 +1,4 @@
-"""The trials of a search side by side: who runs next, what has come of whom, and how it all ends."""
+"""Schedule the trials of a search concurrently and record their results."""
 
 from __future__ import annotations
 
@@ -8,30 +8,39 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from sparkdl.credentials import redact_text
 from sparkdl.errors import TrainingError
 from sparkdl.samplers import Finished, NextTrial, Trial
 from sparkdl.train import INTERRUPTED
 from sparkdl.train.callbacks.monitor import MonitorMode, direction
 from sparkdl.train.interrupt import stop_on_interrupt
-from sparkdl.tuning.journal import Journal, TrialRecord, ranked
+from sparkdl.tuning.journal import Journal, TrialRecord, rank_records
 from sparkdl.tuning.slots import TrialSlots
 from sparkdl.tuning.trial_job import Outcome
 
-__all__ = ["TrialRun"]
+__all__ = ["TrialScheduler"]
 
 log = logging.getLogger(__name__)
 
-LOOK_S = 0.2  # between two looks of the main thread, which signals reach
+POLL_S = 0.2  # short, so that the main thread handles signals promptly
 
 
-class TrialRun:
-    """Runs trials until the sampler has no more, on a thread for each slot.
+class TrialScheduler:
+    """Runs trials on one thread per slot until the sampler is exhausted.
 
-    run: the outcome of a trial, on a slot. files: what to keep of it while it is among the `best`. monitor, mode: the
-    figure that trials are compared by, and which way is better. on_trial: hears of each record. alive: whether trials
-    can run at all.
+    A failed trial is recorded and the search continues, unless the backend itself is gone.
 
-    A trial that fails is a record like another. The search itself fails where none can run any more.
+    Args:
+        journal: Where the results are stored.
+        next_trial: The sampler's function that proposes trials.
+        slots: The executor of trials.
+        run: Runs one trial and returns its outcome.
+        files: Serializes the weights and history of a trial.
+        monitor: The metric that ranks trials.
+        mode: Whether "min" or "max" of that metric is better.
+        best: Number of best trials whose weights are kept.
+        on_trial: Called with each new record.
+        alive: Returns whether the backend can still run trials.
     """
 
     def __init__(
@@ -54,38 +63,38 @@ class TrialRun:
         self._next, self._run, self._files, self._on_trial = next_trial, run, files, on_trial
         self._alive = alive
         self._running: list[Trial] = []
-        self._finished = [self._judged(record) for record in journal.records]
+        self._finished = [self._to_finished(record) for record in journal.records]
         self._changed = threading.Condition()
         self._error: BaseException | None = None
 
     def stop(self, reason: str) -> None:
-        """End the search: trials that run are given up, and repeated by a search that goes on."""
+        """Stop the search. Running trials are canceled, and run again if the search is resumed."""
         if self.stop_reason is None:
-            self.stop_reason = reason  # first: what fails from now on is no result
+            self.stop_reason = reason  # set first, so that canceled trials are not recorded as failures
             self.slots.stop()
 
-    def all(self, new_thread: Callable[..., threading.Thread]) -> None:
-        """Run them all. Ctrl-C stops the search in good order, a second one at once. Errors: TrainingError."""
+    def run_all(self, new_thread: Callable[..., threading.Thread]) -> None:
+        """Run all trials. A first Ctrl-C stops the search cleanly, and a second one aborts it."""
         threads = [
-            new_thread(target=self._work, name=f"sparkdl-trial-{i}", daemon=True) for i in range(self.slots.count)
+            new_thread(target=self._run_slot, name=f"sparkdl-trial-{i}", daemon=True) for i in range(self.slots.count)
         ]
         with stop_on_interrupt(self):
             for thread in threads:
                 thread.start()
             for thread in threads:
                 while thread.is_alive():
-                    thread.join(LOOK_S)
+                    thread.join(POLL_S)
         if self._error is not None:
             raise self._error
 
     def ranked(self, *more: TrialRecord) -> list[TrialRecord]:
-        """The trials, the best first and those without a score last."""
-        return ranked([*self.journal.records, *more], self._sign)
+        """Rank the journal's records, plus `more`, from best to worst."""
+        return rank_records([*self.journal.records, *more], self._sign)
 
-    def _work(self) -> None:
+    def _run_slot(self) -> None:
         try:
-            while (trial := self._take()) is not None:
-                self._end(trial, self._try(trial))
+            while (trial := self._wait_for_trial()) is not None:
+                self._finish_trial(trial, self._run_trial(trial))
         except BaseException as e:
             self._error = self._error or e
             self.stop("failed")
@@ -93,8 +102,8 @@ class TrialRun:
             with self._changed:
                 self._changed.notify_all()
 
-    def _take(self) -> Trial | None:
-        """The next trial, once there is one; None where there will be none."""
+    def _wait_for_trial(self) -> Trial | None:
+        """Wait for the sampler's next trial. Return None when the search is over."""
         with self._changed:
             while self.stop_reason is None:
                 trial = self._next(self._finished, self._running)
@@ -103,44 +112,45 @@ class TrialRun:
                     return trial
                 if not self._running:
                     return None
-                self._changed.wait(LOOK_S)
+                self._changed.wait(POLL_S)
         return None
 
-    def _try(self, trial: Trial) -> Outcome:
+    def _run_trial(self, trial: Trial) -> Outcome:
         try:
             outcome = self._run(trial)
         except Exception as e:
             outcome = Outcome.failed(e)
         if outcome.error is not None and self.stop_reason is None and not self._alive():
-            raise TrainingError(f"The search cannot go on: {outcome.error}")
+            raise TrainingError(f"The search cannot continue because Spark has stopped: {outcome.error}")
         return outcome
 
-    def _end(self, trial: Trial, outcome: Outcome) -> None:
+    def _finish_trial(self, trial: Trial, outcome: Outcome) -> None:
         with self._changed:
             if outcome.stop_reason == INTERRUPTED or (self.stop_reason is not None and outcome.error is not None):
                 return
-            record = _record(trial, outcome, self._monitor)
-            best = [found.trial for found in self.ranked(record)[: self.best] if found.score is not None]
+            record = _build_record(trial, outcome, self._monitor)
+            best = [leader.trial for leader in self.ranked(record)[: self.best] if leader.score is not None]
             if outcome.error is None and trial in best:
-                self.journal.keep(trial, self._files(trial, outcome))
+                self.journal.save_best(trial, self._files(trial, outcome))
             self.journal.add(record, outcome.state)
-            self.journal.forget(best)
+            self.journal.prune(best)
             self._running.remove(trial)
-            self._finished.append(self._judged(record))
+            self._finished.append(self._to_finished(record))
             self._changed.notify_all()
         if self._on_trial is not None:
             self._on_trial(record)
 
-    def _judged(self, record: TrialRecord) -> Finished:
-        """As samplers see it. What may go on is judged by where it stands, all else by its best epoch."""
+    def _to_finished(self, record: TrialRecord) -> Finished:
+        """Convert a record to a sampler's cost: the last epoch of a partial trial, else the best epoch."""
         value = record.last if record.trial.share < 1 else record.score
         return Finished(record.trial, math.inf if value is None else -self._sign * value)
 
 
-def _record(trial: Trial, outcome: Outcome, monitor: str) -> TrialRecord:
+def _build_record(trial: Trial, outcome: Outcome, monitor: str) -> TrialRecord:
     if outcome.error is not None:
-        log.info("trial %d failed: %s", trial.number, outcome.error)
-        return TrialRecord(trial, monitor, seconds=outcome.seconds, error=outcome.error)
+        error = redact_text(outcome.error)
+        log.info("trial %d failed: %s", trial.number, error)
+        return TrialRecord(trial, monitor, seconds=outcome.seconds, error=error)
     best: dict[str, Any] = dict(outcome.history[outcome.best - 1])
     return TrialRecord(
         trial,

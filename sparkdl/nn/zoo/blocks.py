@@ -1,4 +1,4 @@
-"""What the builders share."""
+"""Building blocks shared by the zoo models."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.normalization import BatchNorm
 from sparkdl.ops.window import Padding
 
-__all__ = ["SMALL", "checked", "conv_bn", "conv_bn_relu", "dense_relu", "dropped", "is_small"]
+__all__ = ["SMALL", "build_sequential", "conv_bn", "conv_bn_relu", "dense_relu", "is_small", "optional_dropout"]
 
-SMALL = 64  # pixels; an image with a shorter side has no room for a stem that halves it twice
+SMALL = 64  # pixels; smaller images cannot afford a stem that downsamples by 4
 
 
 def is_small(in_shape: Shape) -> bool:
-    """Whether images (H, W, C) get the stem for small images, which keeps their size."""
+    """Return whether images of shape (H, W, C) need the stem without downsampling."""
     return min(in_shape[:2], default=0) < SMALL
 
 
-def checked(layers: Sequence[Layer], in_shape: Shape) -> Layer:
-    """The layers in a row, once they are known to fit in_shape."""
+def build_sequential(layers: Sequence[Layer], in_shape: Shape) -> Layer:
+    """Build a Sequential and check that it accepts `in_shape`."""
     net = Sequential(layers)
     net.out_shape(in_shape)
     return net
@@ -42,7 +42,7 @@ def conv_bn(
     eps: float = 1e-5,
     zero_init: bool = False,
 ) -> list[Layer]:
-    """A convolution without bias and its normalisation, whose gamma starts at 0 with `zero_init`."""
+    """Return a convolution without bias followed by BatchNorm, whose gamma starts at 0 if `zero_init`."""
     norm = BatchNorm(eps=eps, init=Zeros() if zero_init else Ones())
     return [Conv2D(filters, kernel, stride, padding, groups=groups, bias=False), norm]
 
@@ -50,15 +50,15 @@ def conv_bn(
 def conv_bn_relu(
     filters: int, kernel: PairLike, stride: int = 1, padding: Padding = 0, groups: int = 1, eps: float = 1e-5
 ) -> list[Layer]:
-    """`conv_bn` and a ReLU."""
+    """Return a convolution without bias followed by BatchNorm and ReLU."""
     return [*conv_bn(filters, kernel, stride, padding, groups, eps), ReLU()]
 
 
 def dense_relu(units: int, dropout: float) -> list[Layer]:
-    """A dense layer with ReLU and, unless it is 0, dropout."""
-    return [Dense(units, init=HeNormal()), ReLU(), *dropped(dropout)]
+    """Return a dense layer followed by ReLU and optional dropout."""
+    return [Dense(units, init=HeNormal()), ReLU(), *optional_dropout(dropout)]
 
 
-def dropped(rate: float) -> list[Layer]:
-    """Dropout, or nothing for rate 0."""
+def optional_dropout(rate: float) -> list[Layer]:
+    """Return a list with one Dropout layer, or an empty list if `rate` is 0."""
     return [Dropout(rate)] if rate else []

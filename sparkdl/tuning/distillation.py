@@ -1,0 +1,123 @@
+"""Knowledge distillation: train a small model to imitate a large model or an ensemble."""
+
+from __future__ import annotations
+
+import functools
+import uuid
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from sparkdl._text import format_table
+from sparkdl.api.model import TrainedModel
+from sparkdl.api.sources import Master, backend_of, spooled
+from sparkdl.api.training.fit import train_task
+from sparkdl.api.training.presets import TabularRecipe
+from sparkdl.api.training.resume import Start
+from sparkdl.api.training.settings import Build, FitSettings, named
+from sparkdl.backends import Backend, Shards
+from sparkdl.config import from_python
+from sparkdl.data import DataInfo, DataSpec
+from sparkdl.nn import Layer, plain_loss
+from sparkdl.strategies import Auto, Strategy, check_compatibility, placement_for
+from sparkdl.strategies.tree_aggregate import evaluate_shard, tree_depth
+from sparkdl.train import MetricSet, Part, Task, Training
+from sparkdl.train.step.distillation import Teacher
+from sparkdl.tuning.shard_cache import TrainingData
+
+__all__ = ["Distilled", "distill"]
+
+
+@dataclass(frozen=True)
+class Distilled:
+    """The result of `distill`. It prints as a comparison of teacher and student.
+
+    Args:
+        model: The trained student.
+        teacher: The teacher's validation metrics.
+        student: The student's validation metrics.
+        parameters: The parameter counts of the teacher and the student.
+    """
+
+    model: TrainedModel
+    teacher: Mapping[str, Any]
+    student: Mapping[str, Any]
+    parameters: tuple[int, int]
+
+    def __repr__(self) -> str:
+        names = [name for name, value in self.teacher.items() if isinstance(value, float) and name in self.student]
+        rows = [(name, f"{self.teacher[name]:.4f}", f"{self.student[name]:.4f}") for name in names]
+        return format_table([("", "teacher", "student"), *rows, ("parameters", *(f"{n:,}" for n in self.parameters))])
+
+
+def distill(
+    teacher: TrainedModel,
+    data: TrainingData,
+    net: Layer | Build | str | TabularRecipe,
+    *,
+    temperature: float = 2.0,
+    soft: float = 0.9,
+    valid: TrainingData | None = None,
+    training: Training | Mapping[str, Any] | None = None,
+    strategy: Strategy | str | Mapping[str, Any] | None = None,
+    workers: int = 0,
+    backend: Master = "threads",
+    **settings: Any,
+) -> Distilled:
+    """Train a student network on a teacher's predictions and the true labels (Hinton et al. 2015).
+
+    Args:
+        teacher: The trained model to imitate. Its preprocessing and validation split are reused.
+        data: Training data, in any form that `fit` accepts.
+        net: The student network, as in `fit`.
+        temperature: Softmax temperature. Higher values give softer targets.
+        soft: Weight of the teacher's predictions in the loss. The labels get `1 - soft`.
+        valid: Separate validation data.
+        training: Training hyperparameters.
+        strategy: The distributed training strategy.
+        workers: Number of workers. 0 chooses automatically.
+        backend: For data that is not a Spark DataFrame, whether to run on "threads" or on local "processes".
+        **settings: Further arguments of `fit`: loss, optimizer, schedule, metrics, callbacks and scale_lr.
+
+    Returns:
+        The student, with the validation metrics and sizes of both models.
+
+    Raises:
+        ConfigError: If a setting is invalid or the strategy does not support distillation.
+        DataError: If the data does not have the teacher's columns.
+    """
+    info, loss = teacher.data, teacher.model.loss
+    training = replace(from_python(Training, training, "training") or Training(), dtype=info.spec.dtype)
+    settings = {"loss": plain_loss(loss)} | settings
+    fit_settings = FitSettings(net, training=training, **settings)
+    requested = named("strategy", strategy) or Auto()
+    check_compatibility(requested, training, optimizer=fit_settings.chosen.optimizer, net=net, distillation=True)
+    strategy, workers = requested.plan(workers, backend_of(data, workers, backend).slots())
+    encoding: dict[str, Any] = {"labels": info.labels, "preprocess": info.preprocess, "info": info}
+    placement = placement_for(strategy, training)
+    options: dict[str, Any] = {"valid": valid, "workers": workers, "master": backend, "placement": placement}
+    with spooled(data, _build_student_spec(info, valid is not None), **encoding, **options) as (executor, shards):
+        task, callbacks = fit_settings.task(shards.info, len(placement(len(shards.handles)).readers))
+        task = replace(task, teacher=Teacher(teacher.model, teacher.params, temperature, soft))
+        task, run, _ = Start({}).begin(task, executor, None)
+        model = train_task(task, run, strategy, shards, executor, callbacks)
+        metrics = [_evaluate(task, trained, shards, executor) for trained in (teacher, model)]
+    sizes = teacher.model.layout.size, model.model.layout.size
+    return Distilled(model, metrics[0], metrics[1], sizes)
+
+
+def _build_student_spec(info: DataInfo, held_out: bool) -> DataSpec:
+    """Build a DataSpec that reproduces the teacher's preprocessing and validation split."""
+    old = info.spec
+    spec = replace(info.evaluation_spec, key=old.key, text=old.text, standardize_target=old.standardize_target)
+    return spec if held_out else replace(spec, valid_fraction=old.valid_fraction, valid_column=old.valid_column)
+
+
+def _evaluate(task: Task, model: TrainedModel, shards: Shards, backend: Backend) -> dict[str, Any]:
+    """Evaluate a model on the validation set. Return {} if there is none."""
+    metrics = MetricSet(model.model.loss, task.metrics.metrics, model.model.out_shape)
+    evaluation = replace(task, fit_id=uuid.uuid4().hex, model=model.model, metrics=metrics, teacher=None)
+    depth = tree_depth(len(shards.handles), 8 * metrics.size, backend.max_result_bytes)
+    with backend.share(evaluation) as shared, backend.share(model.params) as params:
+        part = backend.tree_aggregate(shards, functools.partial(evaluate_shard, shared, params), Part.plus, depth)
+    return metrics.results(part.total().metrics)

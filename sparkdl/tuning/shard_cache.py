@@ -1,0 +1,79 @@
+"""A cache of materialized shards, shared by all trials with the same preprocessing."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from sparkdl.api.sources import Master, spooled
+from sparkdl.api.training.resume import Start
+from sparkdl.backends import Backend, Shards
+from sparkdl.data import DataSpec, Placement
+
+if TYPE_CHECKING:
+    import pandas as pd
+    import pyarrow as pa
+    from pyspark.sql import DataFrame
+
+TrainingData: TypeAlias = "DataFrame | pd.DataFrame | pa.Table | str | os.PathLike[str]"
+
+
+class ShardCache:
+    """Context manager that materializes a dataset once for each distinct preprocessing and placement.
+
+    Args:
+        data: Training data, in any form that `fit` accepts.
+        valid: Separate validation data.
+        classes: All labels in index order, if the data may lack some.
+        start: The initial weights, whose classes and feature scaling are reused.
+        workers: Number of workers per trial.
+        master: The local backend, "threads" or "processes".
+    """
+
+    def __init__(
+        self,
+        data: TrainingData,
+        valid: TrainingData | None = None,
+        classes: Sequence[Any] | None = None,
+        start: Start | None = None,
+        workers: int = 1,
+        master: Master = "threads",
+    ) -> None:
+        self.data, self.held_out, self.workers = data, valid is not None, workers
+        self._options: dict[str, Any] = {"valid": valid, "workers": workers, "master": master}
+        self._classes, self._start = classes, start or Start({})
+        self._cache: list[tuple[Any, tuple[Backend, Shards]]] = []
+        self._stack, self._lock = ExitStack(), threading.Lock()
+
+    def get(self, spec: DataSpec, placement: Callable[[int], Placement], copy: int = 0) -> tuple[Backend, Shards]:
+        """Return the backend and the shards for a trial, materializing them on first use.
+
+        Args:
+            spec: The feature and label columns and their preprocessing.
+            placement: Maps the number of workers to the assignment of rows to workers.
+            copy: Index of a separate copy, for trials that cannot share shards.
+        """
+        cache_key = spec, placement(self.workers), copy
+        with self._lock:
+            for key, cached in self._cache:
+                if key == cache_key:
+                    return cached
+            labels, preprocess = self._start.labels(self._classes), self._start.preprocess(spec.dtype)
+            encoding: dict[str, Any] = {
+                "labels": labels,
+                "preprocess": preprocess,
+                "placement": placement,
+                "info": self._start.known,
+            }
+            entry = self._stack.enter_context(spooled(self.data, self._start.spec(spec), **encoding, **self._options))
+            self._cache.append((cache_key, entry))
+            return entry
+
+    def __enter__(self) -> ShardCache:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
