@@ -1,8 +1,7 @@
-"""Samples made of several named parts: what each part is, and where it lies in a row.
+"""The layout of samples that consist of several named inputs.
 
-A table with columns of different kinds reaches a network as one array x (N, width), float64, in which every part has
-columns of its own: numbers as they are, and indices, which float64 holds exactly up to 2^53. `Inputs` is the shape of
-such samples.
+Tabular features reach a network as one float64 array (N, width), in which each input has its own columns. Category
+indices are stored there too, since float64 is exact up to 2**53.
 """
 
 from __future__ import annotations
@@ -17,12 +16,14 @@ __all__ = ["Input", "Inputs"]
 
 @dataclass(frozen=True)
 class Input:
-    """A named part of the samples, of this shape.
+    """One named input of a network, such as an encoded tabular column.
 
-    size: of a part that holds indices, how many there are: 0..size-1, where 0 stands for nothing (missing, or the end
-    of a short list) and 1 for a value that training has not seen; 0 for a part that holds numbers. bins: of a part
-    [position, value], into how many bins the value's range is cut (see `data.Number`). dim: entries of the vector that
-    an index should get; 0 leaves that to the network.
+    Args:
+        name: Name of the input.
+        shape: Shape of the input within one sample.
+        size: Number of category indices, where 0 is missing or padding and 1 is unseen. Numeric inputs have size 0.
+        bins: Number of bins of a binned numeric input [position, value]. See `sparkdl.data.Number`.
+        dim: Embedding dimension. 0 lets the network choose.
     """
 
     name: str
@@ -36,12 +37,16 @@ class Input:
 
     @property
     def width(self) -> int:
-        """Columns that the part takes."""
+        """Number of array columns that this input occupies."""
         return math.prod(self.shape)
 
 
 class Inputs(tuple[int, ...]):
-    """The shape (width,) of samples that are made of named parts, with these parts in `parts`."""
+    """A sample shape `(width,)` that also records the named inputs within it.
+
+    Args:
+        parts: The inputs, in column order.
+    """
 
     parts: tuple[Input, ...]
 
@@ -61,17 +66,17 @@ class Inputs(tuple[int, ...]):
         return hash(tuple(self))
 
     def slices(self) -> Iterator[tuple[Input, slice]]:
-        """The parts with their columns."""
-        at = 0
+        """Yield each input with the slice of array columns that it occupies."""
+        start = 0
         for part in self.parts:
-            yield part, slice(at, at + part.width)
-            at += part.width
+            yield part, slice(start, start + part.width)
+            start += part.width
 
     def to_json(self) -> list[dict[str, Any]]:
-        """Plain values."""
+        """Return the inputs as a JSON-serializable list."""
         return [{k: list(v) if isinstance(v, tuple) else v for k, v in asdict(part).items()} for part in self.parts]
 
     @classmethod
     def from_json(cls, data: Iterable[Mapping[str, Any]]) -> Inputs:
-        """What `to_json` gave."""
+        """Rebuild the inputs from the output of `to_json`."""
         return cls(Input(**{**part, "shape": tuple(part["shape"])}) for part in data)

@@ -1,4 +1,4 @@
-"""What is known of the data of a fit once they are spooled: small, and kept with the model."""
+"""The description of a training dataset that is sent to workers and saved with the model."""
 
 from __future__ import annotations
 
@@ -21,14 +21,23 @@ TargetScale = tuple[tuple[float, ...], tuple[float, ...]]
 
 @dataclass(frozen=True)
 class DataInfo:
-    """What workers and models must know of the data.
+    """Shapes, row counts, classes and fitted preprocessing of a training dataset. Available as `model.data`.
 
-    shape, target_shape: of one sample, () for scalar targets. train_counts, valid_counts: rows of each shard.
-    labels: classes and their indices, None for values. preprocess: from stored features to those of the network.
-    checksum: sums of the hashes of all training and all validation rows, as text: the same wherever the rows lie and in
-    whatever order. Empty in descriptions that version 0.1.0 wrote. target_scale: means and deviations of a target's
-    entries, where the network's outputs are standardised values. class_counts: training rows of each class that weigh
-    something. refused: in words, the rows that cannot be used. csv: options by which Spark read CSV files of them.
+    Attributes:
+        spec: The data spec used for training.
+        shape: Shape of one input sample.
+        target_shape: Shape of one target, () for scalars.
+        train_counts: Number of training rows in each shard.
+        valid_counts: Number of validation rows in each shard.
+        preprocess: Fitted transform from stored features to network inputs.
+        labels: Class labels, or None for regression.
+        checksum: Sums of the training and validation row hashes, independent of row order. Empty in the oldest models.
+        target_scale: Means and standard deviations of the targets, if the network predicts standardized values.
+        class_counts: Number of training rows with positive weight in each class.
+        refused: Summary of the invalid rows that were skipped.
+        csv: Reader options that the user set for the CSV or JSON training files.
+        detected: Separator and value formats detected in those files.
+        vectors: Spark ML attribute metadata of the training columns.
     """
 
     spec: DataSpec
@@ -48,17 +57,17 @@ class DataInfo:
 
     @property
     def train_rows(self) -> int:
-        """Training rows of all shards."""
+        """Total number of training rows."""
         return sum(self.train_counts)
 
     @property
     def valid_rows(self) -> int:
-        """Validation rows of all shards."""
+        """Total number of validation rows."""
         return sum(self.valid_counts)
 
     @property
     def scoring_spec(self) -> DataSpec:
-        """How the features of further data are read for the same model: columns of a table as what they were taken."""
+        """The spec for reading features to predict on, with the shape and column kinds fixed as in training."""
         spec = self.spec.for_scoring()
         if isinstance(self.preprocess, TableEncoder):
             return replace(spec, columns=self.preprocess.kinds, numbers=None)
@@ -66,7 +75,7 @@ class DataInfo:
 
     @property
     def evaluation_spec(self) -> DataSpec:
-        """The same with label and weight; no rows are held out."""
+        """The spec for reading test data: `scoring_spec` plus label and weight, without a validation split."""
         spec = self.spec
         text = tuple(name for name in spec.text if name == spec.label)
         return replace(
@@ -79,20 +88,27 @@ class DataInfo:
         )
 
     def checked(self, packing: Packing) -> Packing:
-        """A packing of further data by `scoring_spec`, once its columns are known to hold what the model has learnt.
+        """Check the column types of new data against the training data.
 
-        Errors: DataError where a column has changed its type since.
+        Args:
+            packing: `scoring_spec` or `evaluation_spec`, resolved against the schema of the new data.
+
+        Returns:
+            The packing, adjusted to convert each column to its type in training.
+
+        Raises:
+            DataError: If a column cannot be converted.
         """
         return match_model(packing, self.preprocess)
 
     def train_offset(self, part: int) -> int:
-        """The number, among all training rows, of a shard's first."""
+        """Return the global index of the first training row in shard `part`."""
         return sum(self.train_counts[:part])
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values, for a model's description."""
+        """Return a JSON-serializable dict."""
         return {
-            "spec": _plain_spec(self.spec),
+            "spec": _spec_to_json(self.spec),
             "shape": list(self.shape),
             "target_shape": list(self.target_shape),
             "train_counts": list(self.train_counts),
@@ -110,12 +126,13 @@ class DataInfo:
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> DataInfo:
+        """Rebuild the data description from the output of `to_json`."""
         spec: dict[str, Any] = {key: tuple(v) if isinstance(v, list) else v for key, v in data["spec"].items()}
         spec["columns"] = {name: kind_from_json(kind) for name, kind in spec.get("columns", {}).items()}
         spec["entries"] = {name: tuple(entries) for name, entries in spec.get("entries", {}).items()}
         spec["numbers"] = kind_from_json(spec["numbers"]) if spec.get("numbers") else None
-        learnt = data["preprocess"]
-        preprocess = TableEncoder.from_json(learnt) if "table" in learnt else Preprocess.from_json(learnt)
+        fitted = data["preprocess"]
+        preprocess = TableEncoder.from_json(fitted) if "table" in fitted else Preprocess.from_json(fitted)
         return cls(
             DataSpec(**spec),
             preprocess.shape if isinstance(preprocess, TableEncoder) else tuple(data["shape"]),
@@ -125,7 +142,7 @@ class DataInfo:
             preprocess,
             None if data["labels"] is None else LabelMap.from_json(data["labels"]),
             data.get("checksum", ""),
-            _target_scale(data.get("target_scale")),
+            _parse_target_scale(data.get("target_scale")),
             tuple(data["class_counts"]) if data.get("class_counts") else None,
             data.get("refused", ""),
             dict(data.get("csv", {})),
@@ -134,12 +151,12 @@ class DataInfo:
         )
 
 
-def _target_scale(found: Any) -> TargetScale | None:
-    """As described. What older versions tell of is none of the outputs, but was in the network, if anywhere."""
-    return (tuple(found[0]), tuple(found[1])) if found and isinstance(found[0], list) else None
+def _parse_target_scale(stored: Any) -> TargetScale | None:
+    """Parse a stored target scale. The flat form of older models did not apply to outputs and is ignored."""
+    return (tuple(stored[0]), tuple(stored[1])) if stored and isinstance(stored[0], list) else None
 
 
-def _plain_spec(spec: DataSpec) -> dict[str, Any]:
+def _spec_to_json(spec: DataSpec) -> dict[str, Any]:
     columns = {name: kind_to_json(kind) for name, kind in spec.columns.items()}
     numbers = None if spec.numbers is None else kind_to_json(spec.numbers)
     fields = asdict(replace(spec, columns={}, numbers=None))

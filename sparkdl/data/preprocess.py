@@ -1,4 +1,4 @@
-"""From features as stored to features as a network takes them."""
+"""Scaling and standardization of numeric array features."""
 
 from __future__ import annotations
 
@@ -13,15 +13,18 @@ from sparkdl.data.stats.moments import Moments
 
 __all__ = ["Preprocess"]
 
-FAR = 16  # deviations; up to there float32 keeps six digits
+MAX_FLOAT32_MEAN = 16  # in standard deviations; up to this mean, float32 keeps six digits after centering
 
 
 @dataclass(frozen=True, eq=False)
 class Preprocess:
-    """x -> x * scale, and (x * scale - mean) / std where there are a mean and a std, of a sample's shape or (C,).
+    """Computes `(x * scale - mean) / std`, in float64 where `dtype` would lose precision.
 
-    dtype is that of the result. Integers and float64 that do not fit it are computed in float64 first, and so is
-    everything where a mean is many deviations from 0.
+    Args:
+        dtype: Dtype of the result.
+        scale: Factor applied first.
+        mean: Mean per feature (the sample shape) or per channel (C,). None skips standardization.
+        std: Standard deviation, with the same shape as `mean`.
     """
 
     dtype: str
@@ -31,28 +34,39 @@ class Preprocess:
 
     @classmethod
     def fit(cls, dtype: str, scale: float, moments: Moments, shape: tuple[int, ...]) -> Preprocess:
-        """Standardise by the moments of the unscaled training rows; a constant feature is divided by 1."""
+        """Create a standardizing transform. Constant features are divided by 1.
+
+        Args:
+            dtype: Dtype of the result.
+            scale: Factor applied before standardization.
+            moments: Moments of the unscaled training rows.
+            shape: Shape of one sample.
+        """
         mean, std = moments.mean_std()
         std = abs(scale) * std
         return cls(dtype, scale, (scale * mean).reshape(shape), np.where(std > 0, std, 1.0).reshape(shape))
 
     @cached_property
-    def _far(self) -> bool:
-        """Whether a feature lies so far from 0 that float32 would lose digits of its difference from the mean."""
-        return self.mean is not None and self.std is not None and bool((np.abs(self.mean) > FAR * self.std).any())
+    def _needs_float64(self) -> bool:
+        """Whether a mean is so large that subtracting it in float32 would lose precision."""
+        return (
+            self.mean is not None
+            and self.std is not None
+            and bool((np.abs(self.mean) > MAX_FLOAT32_MEAN * self.std).any())
+        )
 
     def __call__(self, x: Array) -> Array:
-        """x (N, *shape) of any numeric dtype -> (N, *shape) of self.dtype; x is unchanged and may be returned."""
-        work = np.result_type(x.dtype, np.float64 if self._far else self.dtype)
+        """Transform x (N, *shape) and cast it to `dtype`. `x` is never modified, but may be returned itself."""
+        work_dtype = np.result_type(x.dtype, np.float64 if self._needs_float64 else self.dtype)
         if self.scale != 1.0:
-            x = np.multiply(x, work.type(self.scale), dtype=work)
+            x = np.multiply(x, work_dtype.type(self.scale), dtype=work_dtype)
         if self.mean is not None and self.std is not None:
-            x = np.subtract(x, self.mean.astype(work, copy=False), dtype=work)
-            x /= self.std.astype(work, copy=False)
+            x = np.subtract(x, self.mean.astype(work_dtype, copy=False), dtype=work_dtype)
+            x /= self.std.astype(work_dtype, copy=False)
         return x.astype(self.dtype, copy=False)
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values; floats exactly."""
+        """Return a JSON-serializable dict, without rounding."""
         arrays = {"mean": self.mean, "std": self.std}
         shape = None if self.mean is None else list(self.mean.shape)
         return {"dtype": self.dtype, "scale": self.scale, "shape": shape} | {
@@ -61,6 +75,7 @@ class Preprocess:
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Preprocess:
+        """Rebuild the transform from the output of `to_json`."""
         mean, std = (
             None if data[name] is None else np.array(data[name], np.float64).reshape(data["shape"])
             for name in ("mean", "std")

@@ -1,4 +1,4 @@
-"""What the columns of a table mean: the `[data]` section."""
+"""DataSpec, which assigns roles to columns. It corresponds to the `[data]` section of a configuration."""
 
 from __future__ import annotations
 
@@ -26,39 +26,53 @@ class _DerivedTask(str):
 
 @dataclass(frozen=True)
 class DataSpec:
-    """Which columns are features, label and weight, and how rows become arrays.
+    """Names the feature, label and weight columns, and describes how rows become arrays.
 
-    features: one column of arrays, nested arrays, vectors, raw bytes or images, or several columns of a table:
-      numbers, strings, dates and times, and lists that `columns` describes.
-    columns: what features are to the network (see `data.kinds`), where that is not what their types suggest.
-    numbers: how the columns of numbers that `columns` does not name are prepared. With neither of the two, and numbers
-      alone, samples are plain arrays.
-    entries: columns of vectors or arrays whose entries are columns of a table, and the names of these, which `features`
-      and `columns` then use.
-    missing: text that stands for no value, blanks around it aside, in columns of a table.
-    label, weight: columns; weight may be absent.
-    key: columns that identify a row or a group. Rows of one key share a split and a shard; without a key the whole
-      content of a row stands in.
-    text: columns that stay text although they look like numbers, such as `04` in a CSV file or in a folder's name,
-      `part=04`. (Spark reads folders so with spark.sql.sources.partitionColumnTypeInference.enabled
-      = false.)
-    target: "classes" maps labels to 0..K-1; "values" keeps numbers (scalars, arrays or vectors).
-    shape: of one sample, channels last; None takes the flat length of the first row.
-    image: "encoded" decodes PNG, JPEG and the like to bytes (H, W, channels); needs the extra `image`. "spark" takes
-      the structs of Spark's own reader of images, whose bytes are in the order BGR; here they become RGB.
-    resize: brings images to the height and width of `shape`: "stretch" scales both axes, "crop" scales until the
-      image covers the shape and cuts off what is too much; "none" refuses images of another size.
-    handle_invalid: "error" refuses nulls, NaN, infinities, ragged lists and broken images; "skip" drops their rows;
-      "keep" turns null features into NaN and lets NaN and infinities pass.
-    dtype: of training. Integers are stored exactly and converted when a batch is read.
-    unlabelled: the label of rows that have none, and are left out.
-    valid_fraction: share of rows (of keys) held out by their hash; valid_column: boolean column that says which.
-    scale: factor on all features; standardize: then subtract the training mean and divide by the deviation.
-    mean, std: known ones, of each channel, in place of the training rows' (after scale); both or none.
-    standardize_target: whether a network learns values with mean 0 and deviation 1, as found in the training rows.
-      Predictions and all figures are in the units of the data either way. It needs a loss of errors, such as the mean
-      squared one, a network whose last layer bounds nothing, and targets of at most 100 entries.
-    target_mean, target_std: known ones, of each entry, in place of the training rows'; both or none.
+    Wherever several values are expected, any iterable or a single value is accepted.
+
+    Args:
+        features: One column of arrays, vectors, bytes or images, or several tabular columns.
+        label: Target column. Required for training and evaluation.
+        task: "classification" (the default) or "regression". It selects the default loss.
+        columns: Kind of individual features, such as "category" or `Category(hash=1000)`. By default a column's type
+            decides.
+        numbers: Encoding of the numeric columns that are not in `columns`: a `Number` or a dict of its arguments.
+            Without `columns` and `numbers`, all-numeric features form one plain array.
+        entries: Names for the elements of vector or array columns, to be used in `features` and `columns`.
+        missing: Strings that mean a missing value in tabular features. Surrounding whitespace is ignored.
+        weight: Sample weight column.
+        key: Columns that identify a row or group. Rows with equal keys share a shard and a validation split.
+        text: Columns of text files or partition folders that stay strings although they look like numbers, such as
+            "04".
+        target: Older name for `task`, with the values "classes" and "values". `task` takes precedence.
+        shape: Shape of one sample, channels last. Defaults to the length of the first row.
+        image: "encoded" decodes PNG, JPEG and similar files and needs the `image` extra. "spark" reads the structs of
+            Spark's image data source and converts BGR to RGB.
+        resize: How images are fitted to `shape`. "stretch" scales each axis, "crop" scales uniformly and crops the
+            center, and "none" rejects other sizes.
+        channels: Convert images to 1, 3 or 4 channels.
+        handle_invalid: What to do with nulls, non-finite values, ragged lists and corrupt images. "error" raises,
+            "skip" drops the rows, and "keep" passes null features as NaN and accepts non-finite ones.
+        dtype: Training dtype. Integers are stored exactly and converted per batch.
+        valid_fraction: Fraction of rows, or of keys, held out for validation.
+        valid_column: Boolean column that is true for validation rows.
+        scale: Factor applied to all features.
+        standardize: After scaling, subtract the training mean and divide by the standard deviation.
+        mean: Known mean of each channel after scaling, instead of `standardize`.
+        std: Known standard deviation of each channel. Required with `mean`.
+        standardize_target: Train on standardized regression targets. Predictions and metrics keep the original units.
+            Applies to losses such as MSE, with an unbounded output layer and at most 100 targets.
+        target_mean: Known mean of each target, instead of the training mean.
+        target_std: Known standard deviation of each target. Required with `target_mean`.
+        unlabelled: Label value that marks rows to ignore.
+
+    Raises:
+        ConfigError: If an argument is invalid or two arguments conflict.
+
+    Example:
+        >>> spec = DataSpec(["area", "zip"], "price", task="regression", columns={"zip": "category"})
+        >>> spec.read_columns
+        ('area', 'zip', 'price')
     """
 
     features: tuple[str, ...]
@@ -101,12 +115,12 @@ class DataSpec:
             ("dtype", self.dtype, ("float32", "float64")),
         ):
             if value not in allowed:
-                raise ConfigError(f"data.{name} is one of {', '.join(map(repr, allowed))}; got {value!r}.")
+                raise ConfigError(f"data.{name} must be one of {', '.join(map(repr, allowed))}; got {value!r}.")
         for name, columns in (("features", self.features), ("key", self.key), ("text", self.text)):
-            if not _strings(columns) or len(set(columns)) != len(columns):
+            if not _is_string_tuple(columns) or len(set(columns)) != len(columns):
                 raise ConfigError(f"data.{name} must be a list of distinct column names, all strings; got {columns!r}.")
-        if not _strings(self.missing):
-            raise ConfigError(f"data.missing is a tuple of strings; got {self.missing!r}.")
+        if not _is_string_tuple(self.missing):
+            raise ConfigError(f"data.missing must be a list of strings; got {self.missing!r}.")
         if self.task is not None and type(self.task) is not _DerivedTask:
             object.__setattr__(self, "target", TARGETS[self.task])
         object.__setattr__(self, "task", _DerivedTask("regression" if self.target == "values" else "classification"))
@@ -131,63 +145,75 @@ class DataSpec:
 
     def _check_numbers(self) -> None:
         if not self.features:
-            raise ConfigError("data.features names at least one column; got none.")
+            raise ConfigError("data.features must name at least one column; got none.")
         if self.shape is not None and not (self.shape and all(isinstance(n, int) and n > 0 for n in self.shape)):
-            raise ConfigError(f"data.shape is a list of positive sizes; got {self.shape}.")
+            raise ConfigError(f"data.shape must be a list of positive sizes; got {self.shape}.")
         check_limit("The product of data.shape", math.prod(self.shape or ()), MAX_SAMPLE_VALUES)
         if not 0.0 <= self.valid_fraction < 1.0:
-            raise ConfigError(f"data.valid_fraction lies in [0, 1); got {self.valid_fraction}.")
+            raise ConfigError(f"data.valid_fraction must be in [0, 1); got {self.valid_fraction}.")
         if not math.isfinite(self.scale) or self.scale == 0.0:
-            raise ConfigError(f"data.scale is a finite factor other than 0; got {self.scale}. Write 1.0 for none.")
+            raise ConfigError(f"data.scale must be finite and nonzero; got {self.scale}. Use 1.0 for no scaling.")
 
         _check_moments("", "channel", self.mean, self.std)
         _check_moments("target_", "target", self.target_mean, self.target_std)
 
     def _check_combinations(self) -> None:
         if self.standardize and self.mean is not None:
-            raise ConfigError("data.standardize and data.mean exclude each other. Keep one.")
+            raise ConfigError("data.standardize and data.mean cannot be combined. Remove one of them.")
         if self.valid_fraction and self.valid_column:
-            raise ConfigError("data.valid_fraction and data.valid_column exclude each other. Keep one.")
+            raise ConfigError("data.valid_fraction and data.valid_column cannot be combined. Remove one of them.")
         if self.label in self.features:
             raise ConfigError(f"column {self.label!r} is both a feature and the label. Remove it from data.features.")
         for name in self.text:
             if name not in (self.label, *self.key, *self.features):
-                raise ConfigError(f"data.text names {name!r}, which is no column that is read. Correct it.")
+                raise ConfigError(f"data.text names {name!r}, which is not a feature, label or key.")
         for name in self.columns:
             if name not in self.features:
                 raise ConfigError(
                     f"data.columns describes {name!r}, which is not in data.features. Correct one of them."
                 )
         if self.image == "none":
-            for name, given in (("channels", self.channels is not None), ("resize", self.resize != "none")):
-                if given:
+            for name, is_set in (("channels", self.channels is not None), ("resize", self.resize != "none")):
+                if is_set:
                     raise ConfigError(f'data.{name} applies to encoded images only. Set data.image = "encoded".')
         elif self.resize != "none" and self.shape is None:
-            raise ConfigError(f'data.resize = "{self.resize}" needs the size. Give data.shape.')
+            raise ConfigError(f'data.resize = "{self.resize}" needs a target size. Set data.shape.')
         elif self.shape is not None and (len(self.shape) != 3 or self.shape[2] != (self.channels or self.shape[2])):
             raise ConfigError(
-                f"data.shape of images is (height, width, channels); got {self.shape} with channels {self.channels}."
+                f"data.shape of images must be (height, width, channels); got {self.shape} with "
+                f"data.channels = {self.channels}."
             )
 
     @property
     def read_columns(self) -> tuple[str, ...]:
-        """Every column that is read, once."""
+        """Names of all source columns that the spec uses, without duplicates."""
         single = (self.label, self.weight, self.valid_column)
         sources = {entry: name for name, entries in self.entries.items() for entry in entries}
         features = (sources.get(name, name) for name in self.features)
         return tuple(dict.fromkeys((*features, *(c for c in single if c is not None), *self.key)))
 
     def check_spool(self, parts: int, second: bool) -> None:
-        """Refuse what cannot be spooled; second: validation rows come from a table of their own."""
+        """Check that training shards can be written with this spec.
+
+        Args:
+            parts: Number of shards.
+            second: Whether there is a separate validation set.
+
+        Raises:
+            ConfigError: If the label is not set, `parts` is below 1, or validation data is specified twice.
+        """
         if self.label is None:
-            raise ConfigError("data.label is required to train or evaluate. Name the column of the targets.")
+            raise ConfigError("data.label is required to train or evaluate. Set it to the target column.")
         if parts < 1:
-            raise ConfigError(f"there is at least one shard; got {parts}.")
+            raise ConfigError(f"The number of shards must be at least 1; got {parts}.")
         if second and (self.valid_fraction or self.valid_column):
-            raise ConfigError("validation data of their own exclude data.valid_fraction and data.valid_column.")
+            raise ConfigError(
+                "A separate validation set cannot be combined with data.valid_fraction or data.valid_column. "
+                "Remove one of them."
+            )
 
     def for_scoring(self) -> DataSpec:
-        """The same features without label, weight, key and split: what a prediction reads."""
+        """Return a copy that reads only the features, without label, weight, key or validation split."""
         return replace(self, label=None, weight=None, key=(), text=(), valid_fraction=0.0, valid_column=None)
 
 
@@ -207,15 +233,14 @@ def _to_number(value: object) -> Number | None:
     return number
 
 
-def _check_moments(of: str, each: str, mean: tuple[float, ...] | None, std: tuple[float, ...] | None) -> None:
-    """Raise ConfigError unless there are as many finite means as deviations above 0."""
+def _check_moments(prefix: str, unit: str, mean: tuple[float, ...] | None, std: tuple[float, ...] | None) -> None:
+    """Raise ConfigError unless `mean` and `std` are finite and of equal length, and `std` is positive."""
     means, stds = mean or (), std or ()
     if (mean is None) != (std is None) or len(means) != len(stds):
-        raise ConfigError(f"data.{of}mean and data.{of}std go together, one of each a {each}; got {means} and {stds}.")
+        raise ConfigError(f"data.{prefix}mean and data.{prefix}std need one value per {unit}; got {means} and {stds}.")
     if not all(map(math.isfinite, means + stds)) or min(stds, default=1.0) <= 0:
-        raise ConfigError(f"data.{of}mean is finite, and data.{of}std above 0; got {means} and {stds}.")
+        raise ConfigError(f"data.{prefix}mean must be finite and data.{prefix}std positive; got {means}, {stds}.")
 
 
-def _strings(values: object) -> bool:
-    """Whether they are a tuple of strings."""
+def _is_string_tuple(values: object) -> bool:
     return isinstance(values, tuple) and all(isinstance(value, str) for value in values)

@@ -1,4 +1,4 @@
-"""Images on Spark, the digits in colour: as bytes in Parquet and as a folder of files, from decoding to predictions."""
+"""Image training and scoring on Spark, from Parquet bytes and from image folders."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from pyspark.sql import SparkSession
 from sparkdl.api import TrainedModel, fit
 from sparkdl.cli import job
 from sparkdl.config import load
-from sparkdl.data import ColorJitter, Cutout, DataSpec, Flip, RandomCrop
+from sparkdl.data import ColorJitter, Cutout, DataSpec, Flip, RandomCrop, read_path
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn.zoo import cnn
 from sparkdl.optim import SGD
@@ -72,8 +72,8 @@ def train(data: Any, spec: DataSpec, workers: int = 2, **options: Any) -> Traine
     )
 
 
-def test_the_shipped_configuration(spark: SparkSession, digits_folder: Path, tmp_path: Path) -> None:
-    """That of CIFAR-10 on digits that are stretched; the test rows as Pillow and the formulas have them."""
+def test_cifar_configuration_trains_and_scores(spark: SparkSession, digits_folder: Path, tmp_path: Path) -> None:
+    """Run the CIFAR-10 configuration on resized digits, and check the preprocessing against Pillow."""
     for part, rows in (("train", 96), ("test", 20)):
         pq.write_table(table(*photographs(digits_folder, part, rows)), tmp_path / f"{part}.parquet")
     overrides = [f"data.{part}={tmp_path}/{part}.parquet" for part in ("train", "test")]
@@ -95,7 +95,7 @@ def test_the_shipped_configuration(spark: SparkSession, digits_folder: Path, tmp
 
 @pytest.mark.long
 def test_files_structs_and_bytes_train_the_same_model(spark: SparkSession, folder: Path, digits_folder: Path) -> None:
-    """On one worker and on two, with every random change; channels in any other order would show."""
+    """Compare one and two workers with all augmentations, which also checks the channel order."""
     rows = table(*photographs(digits_folder, "train", 60))
     first = train(rows, BYTES, workers=1)
     images = spark.read.format("image").load(str(folder))
@@ -109,7 +109,7 @@ def test_files_structs_and_bytes_train_the_same_model(spark: SparkSession, folde
     np.testing.assert_allclose(np.stack(scored["probability"]), expected, rtol=1e-4, atol=1e-6)
 
 
-def test_grey_transparent_large_and_broken_images(
+def test_mixed_images_are_converted_and_corrupt_ones_reported(
     spark: SparkSession, digits_folder: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     pixels, labels = photographs(digits_folder, "train", 30)
@@ -131,8 +131,8 @@ def test_grey_transparent_large_and_broken_images(
     assert train(df, stretching).data.train_rows == 29
 
 
-def test_a_file_of_a_folder_that_is_no_image(spark: SparkSession, folder: Path) -> None:
-    """Spark's reader marks it, or drops it where told to."""
+def test_non_image_file_is_reported_or_dropped(spark: SparkSession, folder: Path) -> None:
+    """Spark's image source marks an invalid file, or drops it on request."""
     broken = folder / "label=0" / "broken.png"
     broken.write_bytes(b"no image")
     try:
@@ -144,6 +144,6 @@ def test_a_file_of_a_folder_that_is_no_image(spark: SparkSession, folder: Path) 
         broken.unlink()
 
 
-def test_a_format_of_spark_needs_spark(folder: Path) -> None:
-    with pytest.raises(ConfigError, match=r'data\.format = "image" is read by Spark.*training\.master'):
-        job.read(None, str(folder), "image")
+def test_image_format_is_rejected_without_spark(folder: Path) -> None:
+    with pytest.raises(ConfigError, match=r"format must be parquet, csv or json.*training\.master"):
+        list(read_path(job.read(None, str(folder), "image")))

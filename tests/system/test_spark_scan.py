@@ -1,4 +1,4 @@
-"""Tasks that read Parquet files themselves: only where Spark would read the same, and with the same result."""
+"""Direct Parquet reads in tasks give the same rows as Spark's reader."""
 
 from __future__ import annotations
 
@@ -50,10 +50,10 @@ def partitions(given):
             yield pa.RecordBatch.from_arrays([pa.array([json.dumps(batch.to_pylist())])], ["rows"])
 
     rows = df.mapInArrow(task, "rows string").select(F.spark_partition_id().alias("part"), "rows").collect()
-    found = {row.part: [] for row in rows}
+    actual = {row.part: [] for row in rows}
     for row in rows:
-        found[row.part] += json.loads(row.rows)
-    return found
+        actual[row.part] += json.loads(row.rows)
+    return actual
 
 
 def test_tasks_read_what_spark_would_give_them(spark, path):
@@ -102,7 +102,7 @@ def test_only_plain_scans_are_read_by_tasks(spark, path, tmp_path):
 
 
 def test_spark_reads_what_a_task_cannot(spark, path, monkeypatch):
-    """Here columns that a file lacks, and that Spark fills with nulls."""
+    """Spark fills the columns that a file lacks with nulls."""
     df = spark.read.schema("text string, whole long, more double, part byte").parquet(path)
     spec = DataSpec(("whole", "text", "more"), "part", columns={"whole": "category"}, valid_fraction=0.2)
     with spool(df, spec, 2) as shards:

@@ -1,4 +1,4 @@
-"""From a DataFrame to shards on executors: one pass, the same rows as without Spark, nothing left behind."""
+"""Materialization of DataFrames as shards, compared with local sharding."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ def vectors(spark, rows):
 
 
 @pytest.mark.versions
-def test_dense_sparse_and_mixed_vectors(spark):
+def test_dense_and_sparse_vectors_give_equal_shards(spark):
     dense = [[0.0, 1.5, 0.0], [2.0, 0.0, 0.25], [0.0, 0.0, 0.0], [1.0, 2.0, 3.0]]
     sparse = [Vectors.sparse(3, {i: v for i, v in enumerate(row) if v}) for row in dense]
     kinds = [
@@ -151,7 +151,7 @@ def test_dense_sparse_and_mixed_vectors(spark):
 
 
 @pytest.mark.versions
-def test_three_rows_in_five_partitions(spark):
+def test_partitions_may_outnumber_rows(spark):
     df = spark.createDataFrame([(1.0, 0), (2.0, 1), (3.0, 0)], "x double, y int").repartition(5)
     with spool(df, DataSpec(("x",), "y"), 5) as shards:
         assert sum(shards.info.train_counts) == 3
@@ -165,9 +165,9 @@ def test_a_second_data_frame_is_held_out(spark, path):
     other = df.limit(30).selectExpr("y", "cast(x as array<float>) as x")  # other order, other type
     with spool(df, DataSpec(("x",), "y"), 2, valid_df=other) as shards:
         assert (shards.info.train_rows, shards.info.valid_rows) == (400, 30)
-    with pytest.raises(ConfigError, match=r"exclude data\.valid_fraction"):
+    with pytest.raises(ConfigError, match=r"cannot be combined with data\.valid_fraction"):
         spool(df, SPEC, 2, valid_df=other)
-    with pytest.raises(DataError, match="column 'y' of the validation data is string"):
+    with pytest.raises(DataError, match="column 'y' is string in the validation data"):
         spool(df, DataSpec(("x",), "y"), 2, valid_df=other.selectExpr("x", "cast(y as string) as y"))
 
 
@@ -180,27 +180,27 @@ def test_labels_of_a_model_are_kept(spark, path):
 
 
 @pytest.mark.versions
-def test_odd_column_names(spark):
+def test_column_names_may_contain_special_characters(spark):
     df = spark.createDataFrame([(1.0, 0), (2.0, 1)], "`petal.length (cm)` double, `la``bel` int")
     with spool(df, DataSpec(("petal.length (cm)",), "la`bel"), 1) as shards:
         assert shards.info.train_rows == 2
 
 
-def test_numbers_whose_hash_leads_to_each_partition(spark):
+def test_hash_keys_reach_every_partition(spark):
     """Spark 4.0 has no other way to choose a partition."""
     for parts in (1, 2, 7, 100):
         numbers = spark.createDataFrame([(n,) for n in _numbers_by_hash(parts)], "n int")
-        found = numbers.select(F.expr(f"pmod(hash(n), {parts})")).toPandas().iloc[:, 0]
-        assert found.tolist() == list(range(parts))
+        actual = numbers.select(F.expr(f"pmod(hash(n), {parts})")).toPandas().iloc[:, 0]
+        assert actual.tolist() == list(range(parts))
 
 
 def scratch_files(spark):
-    """What lies in the executors' scratch space of shards; the fixture's `spark.local.dir`."""
+    """List the shard files under the session's `spark.local.dir`."""
     folder = spark.sparkContext.getConf().get("spark.local.dir") or "/tmp"
     return glob.glob(f"{folder}/**/sparkdl-*", recursive=True)
 
 
-def test_shards_lie_in_spark_s_scratch_space_and_are_deleted(spark, path):
+def test_shards_are_written_to_scratch_space_and_deleted(spark, path):
     df = spark.read.parquet(path)
     with spool(df, SPEC, 2) as shards:
         assert len(files(shards)) == 4
@@ -209,11 +209,11 @@ def test_shards_lie_in_spark_s_scratch_space_and_are_deleted(spark, path):
     assert not any(os.path.exists(p) for p in files(shards))
     assert not shards.kept.rdd.is_cached
     assert scratch_files(spark) == []
-    shards.delete()  # once more does no harm
+    shards.delete()  # idempotent
 
 
 def persisted(spark):
-    """What the session holds, of other tests too."""
+    """Return the session's persisted RDDs, including those of other tests."""
     return set(spark.sparkContext._jsc.getPersistentRDDs())
 
 
@@ -224,7 +224,7 @@ def test_fits_in_quick_succession_leave_nothing(spark, path):
         spool(df, SPEC, 2).delete()
     assert scratch_files(spark) == []
     assert persisted(spark) <= before
-    # Workers that have served a fit do not go through all that they have loaded after every task.
+    # Reused workers exclude their loaded modules from garbage collection.
     assert any(spark.sparkContext.range(4, numSlices=4).map(lambda _: gc.get_freeze_count() > 0).collect())
 
 
@@ -244,7 +244,7 @@ BAD = {
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_bad_data_are_one_clear_error_and_leave_nothing_behind(spark, name):
+def test_invalid_data_raises_and_leaves_no_files(spark, name):
     rows, options, words = BAD[name]
     df = spark.createDataFrame(rows, SCHEMA).repartition(2)
     spec, before = DataSpec(**({"features": ("x",), "label": "y"} | options)), persisted(spark)
@@ -255,11 +255,11 @@ def test_bad_data_are_one_clear_error_and_leave_nothing_behind(spark, name):
     assert persisted(spark) <= before
 
 
-def test_columns_that_nothing_can_be_made_of_are_named(spark):
+def test_unsupported_column_types_are_named(spark):
     df = spark.range(6).selectExpr(
         "id % 2 as y", "double(id) as x", "timestamp_seconds(id) as t", "make_interval(id) as i", "null as n"
     )
-    with pytest.raises(DataError, match="column 'i' has type interval, which Spark does not hand to Python"):
+    with pytest.raises(DataError, match="column 'i' has type interval, which Spark cannot convert to Arrow"):
         spool(df, DataSpec(("i",), "y"), 1)
     with pytest.raises(DataError, match="column 'n' holds nothing but nulls"):
         spool(df, DataSpec(("x",), "n"), 1)
@@ -267,17 +267,17 @@ def test_columns_that_nothing_can_be_made_of_are_named(spark):
         assert shards.info.train_rows == 6
 
 
-def test_strings_where_arrays_or_values_must_be_are_refused(spark):
+def test_strings_are_rejected_as_arrays_or_regression_targets(spark):
     schema = StructType([StructField("x", StringType()), StructField("y", StringType())])
     df = spark.createDataFrame([("a", "b")], schema)
-    with pytest.raises(DataError, match=r"column 'x' has type string, and data\.shape is for arrays of numbers"):
+    with pytest.raises(DataError, match=r"column 'x' has type string, but data\.shape applies only to numeric arrays"):
         spool(df, DataSpec(("x",), "y", shape=(1,)), 1)
-    with pytest.raises(DataError, match=r"a loss of values needs numbers"):
+    with pytest.raises(DataError, match=r"a regression target must be numeric"):
         spool(df.selectExpr("1.0 as x", "y"), DataSpec(("x",), "y", target="values"), 1)
 
 
 @pytest.mark.parametrize(("policy", "rows"), [("skip", 3), ("keep", 5)])
-def test_policies(spark, caplog, policy, rows):
+def test_handle_invalid_controls_which_rows_remain(spark, caplog, policy, rows):
     df = spark.createDataFrame([*ROWS, ([1.0, math.nan, None], 0), (None, 1)], SCHEMA)
     with (
         caplog.at_level(logging.WARNING),
@@ -301,7 +301,7 @@ def test_a_damaged_parquet_file_is_named(spark, tmp_path):
     assert scratch_files(spark) == []
 
 
-def test_errors_of_the_user_s_own_plan_are_readable(spark):
+def test_query_errors_are_readable(spark):
     df = spark.range(4).selectExpr("1 / (id - 2) as x", "id as y")
     with pytest.raises(DataError, match="Division by zero"):
         spool(df, DataSpec(("x",), "y"), 1)
@@ -348,15 +348,15 @@ def test_readable_finds_the_cause(spark):
     ("module", "remedy"),
     [("sparkdl", "--py-files dist/sparkdl.zip"), ("numpy.core", "every node"), ("mine", "--py-files")],
 )
-def test_a_module_that_executors_lack_comes_with_its_remedy(module, remedy):
+def test_missing_executor_module_gives_install_advice(module, remedy):
     text = (
         "An exception was thrown from the Python worker:\nTraceback (most recent call last):\n"
         f"  File \"serializers.py\", line 473, in loads\nModuleNotFoundError: No module named '{module}'"
     )
-    found = readable(RuntimeError(text))
-    assert found.startswith(f"No module named '{module}' on an executor")
-    assert remedy in found
-    assert "PYSPARK_PYTHON" in found
+    actual = readable(RuntimeError(text))
+    assert actual.startswith(f"No module named '{module}' on an executor")
+    assert remedy in actual
+    assert "PYSPARK_PYTHON" in actual
 
 
 def test_scoring_in_spark_packs_the_same_features(spark, path):
@@ -375,7 +375,7 @@ def test_scoring_in_spark_packs_the_same_features(spark, path):
 
 
 @pytest.mark.long
-def test_ingest_of_mnist(spark, shared_data: Path):
+def test_mnist_is_ingested_completely(spark, shared_data: Path):
     df = spark.read.parquet(str(shared_data / "mnist" / "test.parquet"))
     spec = DataSpec(("features",), "label", shape=(28, 28, 1), scale=1 / 255)
     with spool(df, spec, 2) as shards:

@@ -1,4 +1,4 @@
-"""A table with columns of every kind on Spark: what is learnt and predicted there is what one process finds."""
+"""Tabular training and scoring on Spark, compared with a single process."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def customers(rows: int) -> pa.Table:
 
 
 @pytest.mark.versions
-def test_spark_learns_and_predicts_what_one_process_does(spark: SparkSession) -> None:
+def test_spark_and_local_encoding_and_predictions_match(spark: SparkSession) -> None:
     spark.conf.set("spark.sql.session.timeZone", "UTC")
     table = customers(300)
     frame = spark.createDataFrame(table)  # type: ignore[arg-type,type-var]
@@ -93,8 +93,8 @@ def test_a_short_configuration_trains_on_a_csv_file_and_scores_it(spark: SparkSe
     assert (scored["income"] == scored["prediction"]).mean() == pytest.approx(outcome.metrics["test.accuracy"])
 
 
-def test_numbers_with_words_for_gaps_are_numbers_as_without_spark(spark: SparkSession, tmp_path: Path) -> None:
-    """Spark's own guess makes them text."""
+def test_missing_markers_keep_csv_columns_numeric(spark: SparkSession, tmp_path: Path) -> None:
+    """Spark's schema inference would make these columns strings."""
     gaps = [
         ("NA" if i % 9 == 2 else i / 4, i % 5, "?" if i % 8 == 1 else i, "NA" if i == 55 else i % 7) for i in range(60)
     ]
@@ -104,15 +104,15 @@ def test_numbers_with_words_for_gaps_are_numbers_as_without_spark(spark: SparkSe
     model = {"name": "tabular", "hidden": 8}
     config = from_dict({"data": data, "model": model, "loss": "mse", "training": {"epochs": 1, "workers": 1}})
     rows, _, _ = job.sources(config.data, spark)
-    assert dict(rows.dtypes) == {"x": "double", "code": "int", "whole": "bigint", "y": "bigint"}
+    assert dict(rows.dtypes) == {"x": "double", "code": "int", "whole": "int", "y": "int"}
     assert rows.where("x IS NULL").count() == 7
-    found, alone = (job.train(config, session).model for session in (spark, None))
-    assert found.data.preprocess.to_json() == alone.data.preprocess.to_json()
-    assert found.evaluate(read_for(found.data, spark, path)) == pytest.approx(found.evaluate(path), rel=1e-4)
+    actual, alone = (job.train(config, session).model for session in (spark, None))
+    assert actual.data.preprocess.to_json() == alone.data.preprocess.to_json()
+    assert actual.evaluate(read_for(actual.data, spark, path)) == pytest.approx(actual.evaluate(path), rel=1e-4)
 
 
 def test_identifiers_beyond_64_bits_stay_text(spark: SparkSession, tmp_path: Path) -> None:
-    """As a float, two of them would be one."""
+    """As floats, distinct identifiers would collide."""
     path, first = str(tmp_path / "rows.csv"), 12345678901234567890123
     Path(path).write_text("\n".join(["id,y", *(f"{first + i},{i}" for i in range(9)), "NA,1"]))
     config = from_dict({"data": {"train": path, "features": ["id"], "label": "y"}, "model": {"name": "tabular"}})
@@ -125,7 +125,7 @@ def test_identifiers_beyond_64_bits_stay_text(spark: SparkSession, tmp_path: Pat
     [TreeAggregate(), AllReduce(), AllReduce(shard_tables=True), ParameterServer("bsp")],
     ids=["tree", "allreduce", "sharded", "servers"],
 )
-def test_rows_of_large_tables_are_sent_alone(spark: SparkSession, strategy: Strategy) -> None:
+def test_sparse_embedding_updates_match_one_worker(spark: SparkSession, strategy: Strategy) -> None:
     rng = np.random.default_rng(0)
     item = rng.permutation(10_000) % 8_000
     table = pa.table({"item": [f"i{i}" for i in item], "x": rng.normal(size=len(item)), "y": item % 2})
@@ -135,13 +135,13 @@ def test_rows_of_large_tables_are_sent_alone(spark: SparkSession, strategy: Stra
     settings["on_start"] = lambda task: known.append(task.tables is not None)
     expected = sparkdl.fit(table, "wide_deep", spec, workers=1, **settings)
     frame = spark.createDataFrame(table)  # type: ignore[arg-type,type-var]
-    found = sparkdl.fit(frame, "wide_deep", spec, workers=2, strategy=strategy, **settings)
+    actual = sparkdl.fit(frame, "wide_deep", spec, workers=2, strategy=strategy, **settings)
     assert known == [True, True]
-    np.testing.assert_allclose(found.params, expected.params, rtol=0, atol=1e-10)
+    np.testing.assert_allclose(actual.params, expected.params, rtol=0, atol=1e-10)
 
 
-def test_checkpoints_of_large_tables_have_what_changed(spark: SparkSession, tmp_path: Path) -> None:
-    """A fit that was killed goes on from one, and ends with the same bits."""
+def test_embedding_checkpoints_are_incremental(spark: SparkSession, tmp_path: Path) -> None:
+    """Resuming from an incremental checkpoint gives bitwise identical weights."""
     rng = np.random.default_rng(0)
     table = pa.table({"item": [f"i{i}" for i in rng.permutation(9_000)], "y": rng.integers(0, 2, 9_000)})
     frame = spark.createDataFrame(table)  # type: ignore[arg-type,type-var]
@@ -156,5 +156,5 @@ def test_checkpoints_of_large_tables_have_what_changed(spark: SparkSession, tmp_
     assert sizes[1] < sizes[0] / 3
     for folder in folders[3:]:
         shutil.rmtree(folder)
-    found = sparkdl.fit(frame, "wide_deep", DataSpec(("item",), "y"), **settings)
-    assert found.params.tobytes() == expected.params.tobytes()
+    actual = sparkdl.fit(frame, "wide_deep", DataSpec(("item",), "y"), **settings)
+    assert actual.params.tobytes() == expected.params.tobytes()

@@ -1,4 +1,4 @@
-"""What `jobs/predict.py` reads and writes, in the session of the tests."""
+"""Input and output files of the predict command."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from sparkdl.data import Category
 from sparkdl.errors import ConfigError, TrainingError
 
 
-def test_a_csv_file_of_the_day_is_scored_for_other_tools(spark: SparkSession, tmp_path: Path) -> None:
+def test_csv_is_scored_with_training_types_and_written(spark: SparkSession, tmp_path: Path) -> None:
     """In training codes were text and shops numbers; today all codes look like numbers, and a shop is missing."""
     table = pa.table(
         {"code": ["07", "x1", "08", "07"] * 8, "shop": [1, 2, 3, 4] * 8, "y": ["no", "yes", "no", "no"] * 8}
@@ -37,16 +37,16 @@ def test_a_csv_file_of_the_day_is_scored_for_other_tools(spark: SparkSession, tm
 
     out = tmp_path / "scored"
     write(model.transform(rows), rows.columns, Output(str(out), keep=("day", "id"), partition_by=("day",)))
-    found = ds.dataset(out, partitioning="hive").to_table().sort_by("id")
-    assert set(found.column_names) == {"id", "prediction", "probability", "day"}
-    assert found["probability"].to_pylist() == [pytest.approx(p, rel=1e-5) for p in expected]
-    assert found["prediction"].to_pylist() == [model.classes[p.argmax()] for p in expected]
+    actual = ds.dataset(out, partitioning="hive").to_table().sort_by("id")
+    assert set(actual.column_names) == {"id", "prediction", "probability", "day"}
+    assert actual["probability"].to_pylist() == [pytest.approx(p, rel=1e-5) for p in expected]
+    assert actual["prediction"].to_pylist() == [model.classes[p.argmax()] for p in expected]
 
     today = model.transform(rows).where("day = 'b'").withColumn("id", F.lit(9))
     again = Output(str(out), keep=("day", "id"), partition_by=("day",), overwrite=True)
     write(today, rows.columns, again)  # the other day's folder stays
     assert sorted(ds.dataset(out, partitioning="hive").to_table()["id"].to_pylist()) == [1, 2, 9]
-    with pytest.raises(ConfigError, match="holds day=a, and no folders by 'id'"):
+    with pytest.raises(ConfigError, match="contains day=a, so it is not partitioned by 'id'"):
         write(today, rows.columns, Output(str(out), partition_by=("id",), overwrite=True))
 
     write(model.transform(rows), rows.columns, Output(str(tmp_path / "csv"), "csv", {"sep": "|"}, keep=("id",)))
@@ -57,7 +57,7 @@ def test_a_csv_file_of_the_day_is_scored_for_other_tools(spark: SparkSession, tm
 
 @pytest.mark.long
 def test_csv_files_are_read_as_in_training(spark: SparkSession, tmp_path: Path) -> None:
-    """A model remembers how its training data were written, without the keys of their store."""
+    """A model stores its reader options, but no storage credentials."""
     lines = [f"{i};{i % 7 / 7:.3f};{'yes' if i % 7 > 3 else 'no'}".replace(".", ",") for i in range(60)]
     (tmp_path / "rows.csv").write_text("\n".join(["id;x;y", *lines]))
     options = {"sep": ";", "locale": "de", "fs.s3a.secret.key": "hidden"}
@@ -78,17 +78,17 @@ def test_csv_files_are_read_as_in_training(spark: SparkSession, tmp_path: Path) 
 
 
 @pytest.mark.long
-def test_rows_that_cannot_be_used_may_pass(spark: SparkSession) -> None:
+def test_tolerant_model_predicts_null_for_invalid_rows(spark: SparkSession) -> None:
     table = pa.table({"x": [[0.0, 1.0], [1.0, 0.0]] * 20, "y": [0, 1] * 20})
     model = sparkdl.fit(table, "mlp", DataSpec(("x",), "y"), training=Training(epochs=1), workers=1)
     rows = spark.createDataFrame([([1.0, 0.0],), (None,)], "x array<double>")
-    with pytest.raises(PySparkException, match=r"Mend the data, or take model\.tolerant\(\)"):
+    with pytest.raises(PySparkException, match=r"Fix the data, or use model\.tolerant\(\)"):
         model.transform(rows).collect()
-    found = model.tolerant().transform(rows).collect()
-    assert [row.x is None for row in found] == [row.prediction is None for row in found] == [False, True]
+    actual = model.tolerant().transform(rows).collect()
+    assert [row.x is None for row in actual] == [row.prediction is None for row in actual] == [False, True]
 
 
-def test_old_predictions_stay_until_there_are_new_ones(spark: SparkSession, tmp_path: Path) -> None:
+def test_failed_overwrite_keeps_old_predictions(spark: SparkSession, tmp_path: Path) -> None:
     out = str(tmp_path / "scored")
     old = spark.range(3).withColumn("prediction", F.lit(0.5))
     write(old, ["id"], Output(out))

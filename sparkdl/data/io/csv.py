@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 from pyarrow import csv
 
 from sparkdl.data.io.decoding import Layout, ReadState, check_record_size, count_lines
-from sparkdl.data.io.normalize import normalize_string
+from sparkdl.data.io.normalize import NUMBER, normalize_string
 from sparkdl.data.io.options import OPTION_HELP, ReaderOptions
 from sparkdl.errors import DataError
 
@@ -93,14 +93,16 @@ def _split_head(head: bytes, start: int, sep: str, quote: str) -> list[Row]:
 def _find_header(rows: Sequence[Row], wanted: set[str]) -> int:
     """Return the index of the first row with the most wanted names, or else of the first mostly filled row."""
     matches = [len(wanted.intersection(map(_fold_name, row))) for row, _ in rows]
-    if max(matches):
-        return matches.index(max(matches))
     widths = Counter(len(row) for row, _ in rows)
     width = max(widths, key=lambda size: (widths[size], size))
+    if max(matches):  # a title may equal a column name
+        return max(range(len(rows)), key=lambda i: (matches[i], sum(map(bool, rows[i][0])) > 1))
     filled = [sum(bool(cell.strip()) for cell in row) for row, _ in rows]
     fullest = max(count for count, (row, _) in zip(filled, rows, strict=True) if len(row) == width)
     # pandas leaves the name of its index column empty.
-    return next(i for i, (row, _) in enumerate(rows) if 2 * (filled[i] + (not row[0])) > fullest)
+    index = next(i for i, (row, _) in enumerate(rows) if 2 * (filled[i] + (not row[0])) > fullest)
+    is_data = any(re.match(NUMBER, cell) for cell in rows[index][0])  # then a sparse row above it is the header
+    return index - 1 if index and is_data and len(rows[index - 1][0]) == width else index
 
 
 def _name_columns(fields: Sequence[str], expected: Collection[str], path: str) -> tuple[str, ...]:
@@ -202,8 +204,8 @@ class CsvParser:
             newlines_in_values=True,
             invalid_row_handler=handle_invalid,
         )
-        types, nulls = dict.fromkeys(layout.names, pa.string()), ["", options.null_value]
-        convert = csv.ConvertOptions(check_utf8=False, column_types=types, null_values=nulls, strings_can_be_null=True)
+        types = dict.fromkeys(layout.names, pa.string())
+        convert = csv.ConvertOptions(check_utf8=False, column_types=types, null_values=[""], strings_can_be_null=True)
         try:
             table = csv.read_csv(pa.BufferReader(block), read, parse, convert)
         except pa.ArrowInvalid:
@@ -219,4 +221,6 @@ class CsvParser:
         self._state.dropped += len(malformed)
         if not layout.keep_empty_rows and all(column.null_count for column in table.columns):
             table = table.filter(reduce(pc.or_, (column.is_valid() for column in table.columns)))
+        if marker := options.null_value:
+            table = pa.table([pc.if_else(pc.equal(c, marker), None, c) for c in table.columns], schema=table.schema)
         return table

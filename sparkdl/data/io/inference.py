@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Literal, NamedTuple
@@ -201,7 +202,8 @@ class TypeInference:
         if texts.null_count == len(texts):
             return pa.nulls(len(texts), arrow_type)
         if value_format == PLAIN:
-            return texts.cast(arrow_type)
+            with suppress(pa.ArrowInvalid):
+                return texts.cast(arrow_type)
         parsed = parse_values(texts, value_format)
         return None if parsed is None else parsed.cast(arrow_type, safe=False)
 

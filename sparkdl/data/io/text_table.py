@@ -50,6 +50,12 @@ class ScanResult:
     rescan: bool = False
 
 
+def merge_profiles(into: dict[str, ColumnProfile], other: Mapping[str, ColumnProfile]) -> None:
+    """Merge column profiles by name, in place."""
+    for name, profile in other.items():
+        into.setdefault(name, ColumnProfile()).merge(profile)
+
+
 # Scans all splits of the given files. Given None, it scans the first split of every file.
 Scanner = Callable[[Mapping[str, Layout] | None], Iterable[ScanResult]]
 
@@ -133,7 +139,7 @@ class TextReader:
                 raise DataError(message)
         finished.sort(key=lambda result: result.state.path)
         layouts = {result.state.path: result.layout for result in finished}
-        profiles = self._merge_profiles(finished)
+        profiles = self._collect_columns(finished)
         if not profiles:
             raise DataError(f"{path} is empty: it has no rows and no columns. Check the program that wrote it.")
         self._log_warnings(finished, profiles)
@@ -194,7 +200,6 @@ class TextReader:
     def _profile(self, batches: Iterable[pa.RecordBatch], result: ScanResult) -> None:
         """Collect the profiles of the selected columns in `result`."""
         selected = None if self.columns is None else set(self.columns)
-        result.profiles = {name: ColumnProfile() for name in result.layout.names}
         for batch in batches:
             for column, values in zip(batch.schema, batch.columns, strict=True):
                 profile = result.profiles.setdefault(column.name, ColumnProfile())
@@ -204,11 +209,10 @@ class TextReader:
             if self.format == "csv" and batch.num_rows and _ends_with_totals(batch):
                 result.state.warnings.add("seems to have a totals row, which is read as data. Remove that row.")
 
-    def _merge_profiles(self, results: Sequence[ScanResult]) -> dict[str, ColumnProfile]:
-        profiles: dict[str, ColumnProfile] = {}
+    def _collect_columns(self, results: Sequence[ScanResult]) -> dict[str, ColumnProfile]:
+        profiles = {name: ColumnProfile() for name in dict.fromkeys(n for r in results for n in r.layout.names)}
         for result in results:
-            for name, profile in result.profiles.items():
-                profiles.setdefault(name, ColumnProfile()).merge(profile)
+            merge_profiles(profiles, result.profiles)
         if self.format == "json":  # key order has no meaning; Spark sorts too
             return dict(sorted(profiles.items()))
         # A trailing separator leaves a column without a name and without values.

@@ -137,9 +137,13 @@ def _parse_numbers(texts: pa.Array) -> pa.Array | None:
         return None
     if pa.types.is_integer(numbers.type):  # Arrow accepts hexadecimal, which in a table is an identifier
         return None if any(pc.any(pc.starts_with(texts, prefix)).as_py() for prefix in ("0x", "0X")) else numbers
+    large = texts.filter(pc.greater_equal(pc.abs(numbers), 2.0**53))
+    if not len(large) or not pc.any(pc.match_substring_regex(large, r"^[+-]?\d+$")).as_py():
+        return numbers
+    if pc.any(pc.starts_with(texts, "+")).as_py():  # Arrow's integer parser rejects a plus sign
+        return _parse_numbers(pc.utf8_ltrim(texts, "+"))
     # Integers beyond 64 bits are identifiers too: several of them would round to the same float.
-    huge = texts.filter(pc.greater_equal(pc.abs(numbers), 2.0**63))
-    return None if len(huge) and pc.any(pc.match_substring_regex(huge, r"^[+-]?\d+$")).as_py() else numbers
+    return None if pc.any(pc.match_substring_regex(large, r"^-?\d{19,}$")).as_py() else numbers
 
 
 def _cast_to_first(texts: pa.Array, types: tuple[pa.DataType, ...]) -> pa.Array | None:

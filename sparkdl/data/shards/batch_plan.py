@@ -1,9 +1,8 @@
-"""Which rows form which minibatch: a function of the number of rows, the batch size and the seed, and of nothing else.
+"""Assignment of rows to minibatches, as a function of only the row count, batch size and seed.
 
-Rows are numbered 0..N-1 in the order of their hashes, a worker's shard being a range of numbers. The numbers are cut
-into V *strata* of equal length; an epoch shuffles each stratum by itself and then deals one row of each stratum in
-turn, so that a range of numbers has its share of every minibatch. The strata take turns in bit-reversed order, which
-spreads any range evenly over a round (van der Corput 1935).
+Rows are numbered 0..N-1 in hash order, and each shard is a contiguous range. The numbers are cut into equal strata.
+Each epoch shuffles every stratum and then takes one row from each in turn, so every shard contributes its share to
+every minibatch. Strata take turns in bit-reversed order, which spreads any range evenly (van der Corput 1935).
 """
 
 from __future__ import annotations
@@ -19,17 +18,22 @@ from sparkdl.errors import ConfigError, DataError
 __all__ = ["Array", "Plan"]
 
 MAX_STRATA = 256
-SHUFFLE = 2  # purpose of a generator in (seed, purpose, epoch, stratum)
+SHUFFLE = 2  # random stream ID, used in the seed (seed, stream, epoch, stratum)
 
 
 @dataclass(frozen=True)
 class Plan:
-    """The minibatches of every epoch over `rows` rows; any number of workers sees the same ones.
+    """The minibatches of every epoch, identical for any number of workers.
 
-    Every minibatch has batch_size rows, the last of an epoch what is left. steps_per_epoch ends epochs early; None
-    goes through all rows.
+    Args:
+        rows: Total number of training rows.
+        batch_size: Global batch size. The last minibatch of an epoch may be smaller.
+        seed: Shuffling seed.
+        steps_per_epoch: Number of minibatches per epoch. None uses all rows.
 
-    Errors: DataError without rows; ConfigError for steps_per_epoch beyond what the rows yield.
+    Raises:
+        DataError: If there are no rows.
+        ConfigError: If `batch_size` or `steps_per_epoch` is out of range.
     """
 
     rows: int
@@ -41,34 +45,40 @@ class Plan:
         if self.rows < 1:
             raise DataError("there are no training rows. Check the filter, the split and data.handle_invalid.")
         if self.batch_size < 1:
-            raise ConfigError(f"training.batch_size is at least 1; got {self.batch_size}.")
-        if self.steps_per_epoch is not None and not 1 <= self.steps_per_epoch <= self._available:
+            raise ConfigError(f"training.batch_size must be at least 1; got {self.batch_size}.")
+        if self.steps_per_epoch is not None and not 1 <= self.steps_per_epoch <= self._max_steps:
             raise ConfigError(
-                f"training.steps_per_epoch lies in [1, {self._available}] with {self.rows:,} rows in minibatches of "
+                f"training.steps_per_epoch must be in [1, {self._max_steps}] with {self.rows:,} rows in batches of "
                 f"{self.batch_size:,}; got {self.steps_per_epoch}. Leave it out to use all rows."
             )
 
     @property
     def steps(self) -> int:
-        """Minibatches in an epoch."""
-        return self._available if self.steps_per_epoch is None else self.steps_per_epoch
+        """Number of minibatches per epoch."""
+        return self._max_steps if self.steps_per_epoch is None else self.steps_per_epoch
 
     def batches(self, start: int, stop: int, epoch: int) -> Sequence[Array]:
-        """For each step of the epoch the rows in [start, stop), as indices from start; empty where it has none.
+        """Select one shard's rows for each step of an epoch, in memory proportional to the shard plus one stratum.
 
-        Memory: proportional to stop - start and to one stratum.
+        Args:
+            start: Global index of the shard's first row.
+            stop: Global index after its last row.
+            epoch: Epoch number.
+
+        Returns:
+            One array of row indices per step, relative to `start`. An array may be empty.
         """
-        position, row = self._epoch(start, stop, epoch)
+        position, row = self._shuffle_epoch(start, stop, epoch)
         order = np.argsort(position)
         bounds = np.searchsorted(position[order], self.batch_size * np.arange(1, self.steps + 1))
         return np.split(row[order], bounds)[: self.steps]
 
     @property
-    def _available(self) -> int:
+    def _max_steps(self) -> int:
         return -(-self.rows // self.batch_size)
 
-    def _epoch(self, start: int, stop: int, epoch: int) -> tuple[Array, Array]:
-        """(places in the epoch, indices from start) of the rows in [start, stop), stratum by stratum."""
+    def _shuffle_epoch(self, start: int, stop: int, epoch: int) -> tuple[Array, Array]:
+        """Return the shuffled positions of the rows in [start, stop), and their indices relative to `start`."""
         n = self.rows
         strata = 1 << (min(self.batch_size, n, MAX_STRATA).bit_length() - 1)
         edges = np.arange(strata + 1) * n // strata
@@ -78,19 +88,19 @@ class Plan:
         longer = np.zeros(strata, np.int64)
         longer[turn] = size > full
         last_turn = (np.cumsum(longer) - longer)[turn]  # of the strata that have one more row
-        places, rows = [np.empty(0, np.int64)], [np.empty(0, np.int64)]
+        positions, rows = [np.empty(0, np.int64)], [np.empty(0, np.int64)]
         for q in np.flatnonzero((edges[:-1] < stop) & (edges[1:] > start)).tolist():
             row = edges[q] - start + np.random.default_rng((self.seed, SHUFFLE, epoch, q)).permutation(size[q])
-            place = np.arange(size[q]) * strata + turn[q]
-            place[full:] = full * strata + last_turn[q]
+            position = np.arange(size[q]) * strata + turn[q]
+            position[full:] = full * strata + last_turn[q]
             own = (row >= 0) & (row < stop - start)
-            places.append(place[own])
+            positions.append(position[own])
             rows.append(row[own])
-        return np.concatenate(places), np.concatenate(rows)
+        return np.concatenate(positions), np.concatenate(rows)
 
 
 def _bit_reversed(n: int) -> Array:
-    """0..n-1, n a power of two, each with the order of its bits reversed: 0, 2, 1, 3 for n = 4."""
+    """Return the bit-reversal permutation of 0..n-1 for a power of two, such as [0, 2, 1, 3] for n = 4."""
     order = np.zeros(1, np.int64)
     while len(order) < n:
         order = np.concatenate([2 * order, 2 * order + 1])

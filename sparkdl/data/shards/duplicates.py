@@ -1,4 +1,4 @@
-"""Rows that are equal in every column that is read: told apart by their number, and divided by it."""
+"""Proportional splitting of duplicate rows between training and validation."""
 
 from __future__ import annotations
 
@@ -17,25 +17,24 @@ __all__ = ["EqualRows", "Occurrences"]
 
 
 class Occurrences:
-    """How often each hash has come so far: 12 bytes for each different one.
+    """Counts how often each row hash has been seen, using 12 bytes per distinct hash.
 
-    They are kept in sorted runs, each at least twice as long as the next, so that a row is sorted again only as often
-    as the runs double.
+    Hashes are kept in sorted runs, each at least twice as long as the next, so each is re-sorted O(log N) times.
     """
 
     def __init__(self) -> None:
         self._runs: list[tuple[Array, Array]] = []  # (hashes (K,), ascending and distinct; rows of each (K,) uint32)
 
     def number(self, h: Array) -> Array:
-        """For each row of h (N,) uint64 how many with the same hash came before it (N,), now or in earlier calls."""
+        """Record hashes h (N,) and return, for each, the number of earlier rows with the same hash."""
         order = np.argsort(h, kind="stable")
         ordered = h[order]
         starts = np.flatnonzero(np.append(True, ordered[1:] != ordered[:-1])[: len(h)])
         values, rows = ordered[starts], np.diff(starts, append=len(h))
         before = np.zeros(len(values), np.int64)
         for known, counts in self._runs:
-            place = np.searchsorted(known, values).clip(max=len(known) - 1)
-            before += np.where(known[place] == values, counts[place], 0)
+            position = np.searchsorted(known, values).clip(max=len(known) - 1)
+            before += np.where(known[position] == values, counts[position], 0)
         number = np.empty(len(h), np.int64)
         number[order] = np.arange(len(h)) + np.repeat(before - starts, rows)
         self._add(values, rows.astype(np.uint32))
@@ -54,13 +53,13 @@ class Occurrences:
 
 
 class EqualRows:
-    """Divides equal rows between training and validation.
+    """Splits duplicate rows between training and validation according to `valid_fraction`.
 
-    Until rows are in their shard, nobody sees all that are equal, and the hash says the same of each. Here they meet.
-    Which of them comes first does not matter, since nothing tells them apart: the same rows give the same shards,
-    however they arrive.
+    Duplicates have the same hash, so they all arrive at one shard with the same provisional split. They are
+    interchangeable, so the result does not depend on their arrival order.
 
-    stats: what the moved rows change in the statistics of the training rows.
+    Attributes:
+        stats: Corrections to the training statistics for the rows that were moved.
     """
 
     def __init__(self, packing: Packing) -> None:
@@ -68,7 +67,7 @@ class EqualRows:
         self._packing, self._seen = packing, Occurrences()
 
     def __call__(self, valid: bool, rows: pa.RecordBatch) -> Iterator[tuple[bool, pa.RecordBatch]]:
-        """Rows of one split, as their hashes have it, with the split that they belong to."""
+        """Yield (is validation, rows) for a block whose provisional split is `valid`."""
         spec = self._packing.spec
         if not spec.valid_fraction or spec.key:
             yield valid, rows
@@ -79,14 +78,14 @@ class EqualRows:
             yield valid, rows
             return
         moved = rows.filter(pa.array(~stays))
-        self._note(moved, 1 if valid else -1)
+        self._update_stats(moved, 1 if valid else -1)
         yield not valid, moved
         if stays.any():
             yield valid, rows.filter(pa.array(stays))
 
-    def _note(self, rows: pa.RecordBatch, times: int) -> None:
-        """Training has so many more of these rows."""
+    def _update_stats(self, rows: pa.RecordBatch, times: int) -> None:
+        """Add moved rows to the training statistics, or remove them if `times` is -1."""
         columns = stored_columns(rows)
         x = columns["x"].reshape(rows.num_rows, -1)
-        found = TrainingRows(x, rows.column("y"), columns.get("w"), columns["h"])
-        self.stats.learn(self._packing, found, np.ones(len(x), bool), times)
+        training_rows = TrainingRows(x, rows.column("y"), columns.get("w"), columns["h"])
+        self.stats.learn(self._packing, training_rows, np.ones(len(x), bool), times)

@@ -1,4 +1,4 @@
-"""Spooling without Spark: Arrow batches of this process into the same shards that Spark would make of the same data."""
+"""Materialization of Arrow batches as shards on local disk. Spark writes the same shards from the same data."""
 
 from __future__ import annotations
 
@@ -27,9 +27,12 @@ __all__ = ["LocalShards", "spool_local"]
 
 
 class LocalShards:
-    """The shards of a fit on this machine's disk; leaving the context deletes them.
+    """Training shards on local disk. As a context manager, it deletes them on exit.
 
-    over: the same rows, read again, as shards for other ranks. It is set by who can read them again.
+    Attributes:
+        handles: One handle per shard, in rank order.
+        info: Description of the data.
+        over: Function that reshards the data for another placement. Set by callers that can reread the source.
     """
 
     over: Callable[[Placement], LocalShards]
@@ -39,7 +42,7 @@ class LocalShards:
         self._folder = folder
 
     def delete(self) -> None:
-        """Remove the files."""
+        """Delete the shard files."""
         shutil.rmtree(self._folder, ignore_errors=True)
 
     def __enter__(self) -> LocalShards:
@@ -59,23 +62,32 @@ def spool_local(
     labels: LabelMap | None = None,
     preprocess: Preparation | None = None,
 ) -> LocalShards:
-    """Stream batches into shards, one for each rank, in a new folder under `folder`.
+    """Stream batches into one shard per rank, in bounded memory. On failure, no file is left.
 
-    shards: how many; or which rank reads which part, where some read none. valid: validation rows, where
-    `spec` does not split them off. labels, preprocess: of a model to be evaluated or trained further; otherwise they
-    are learnt. Memory: one batch and, over all shards, a few BATCH_BYTES.
+    Args:
+        batches: Training data.
+        spec: Meaning of the columns.
+        shards: Number of shards, or a placement if some ranks read no data.
+        folder: Parent of the new shard folder.
+        valid: Separate validation data.
+        labels: Classes of an existing model. By default they are learned from the data.
+        preprocess: Preprocessing of an existing model. By default it is fitted to the data.
 
-    Errors: DataError for data that cannot be used; nothing is left behind.
+    Returns:
+        The shards and the description of their data.
+
+    Raises:
+        DataError: If the data is empty or invalid.
     """
     parts = shards if isinstance(shards, int) else len(shards.parts)
     spec.check_spool(parts, valid is not None)
     placement = Placement.of(shards) if isinstance(shards, int) else shards
-    place = os.path.join(folder, f"sparkdl-{uuid.uuid4().hex}")
+    directory = os.path.join(folder, f"sparkdl-{uuid.uuid4().hex}")
     try:
         with ExitStack() as stack:
             packing, blocks = _pack(batches, spec, placement, None if valid is None else False, preprocess)
             writers = [
-                stack.enter_context(PartWriter(part, place, max(BATCH_BYTES // parts, 1 << 20), packing))
+                stack.enter_context(PartWriter(part, directory, max(BATCH_BYTES // parts, 1 << 20), packing))
                 for part in range(parts)
             ]
             if valid is not None:
@@ -83,9 +95,9 @@ def spool_local(
             for block in blocks:
                 writers[block.part].add(block)
             handles = tuple(writer.close() for writer in writers)
-        return LocalShards(handles, conclude(handles, packing, labels, preprocess, placement), place)
+        return LocalShards(handles, conclude(handles, packing, labels, preprocess, placement), directory)
     except BaseException:
-        shutil.rmtree(place, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
         raise
 
 

@@ -1,4 +1,4 @@
-"""From batches of a table to blocks of packed rows, each block owned by one shard."""
+"""Validation of input rows, and their packing into fixed-width blocks addressed to shards."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from sparkdl.errors import DataError
 
 __all__ = ["FLUSH_BYTES", "LabelledRows", "PackedRows", "joined", "labelled_rows", "pack_batches", "packed_rows"]
 
-FLUSH_BYTES = 8 << 20  # packed rows a task holds before it hands them on
-FIRST_ROWS = 64  # rows looked at to learn the shape where none is declared
+FLUSH_BYTES = 8 << 20  # buffered by a task before it emits blocks
+FIRST_ROWS = 64  # read first to infer an undeclared shape
 
 
 class PackedRows(NamedTuple):
-    """Packed rows of one shard and split; or, in place of rows, a `note`: the statistics of a whole task as JSON."""
+    """A block of packed rows for one shard and split, or a `note` with a task's statistics as JSON."""
 
     part: int
     valid: bool
@@ -38,7 +38,7 @@ class PackedRows(NamedTuple):
 
 
 class LabelledRows(NamedTuple):
-    """Rows as stored, their hashes h (M,), and which of a batch's rows they are, (N,) bool."""
+    """The M valid rows of a batch, their hashes `h` (M,), and the mask `usable` (N,) that selects them."""
 
     rows: Rows
     h: Array
@@ -52,19 +52,25 @@ def pack_batches(
     place: int = 0,
     valid: bool | None = None,
 ) -> Iterator[PackedRows]:
-    """Check rows and pack them for the ranks that read them; the last block is the note.
+    """Validate and pack rows into blocks, holding one input batch and about FLUSH_BYTES in memory.
 
-    Packed rows have columns x (fixed-size bytes), y, w where there are weights, and h (uint64, the row's hash).
-    place: number of the input partition, for messages. valid: the split of all rows; None leaves it to the packing.
-    Memory: one input batch and about FLUSH_BYTES.
+    Args:
+        batches: Input rows.
+        packing: How the columns are read and stored.
+        placement: Assignment of rows to ranks.
+        place: Index of the input partition, for messages.
+        valid: Whether all rows are validation rows. None applies the spec's split.
+
+    Yields:
+        Blocks with the columns x (fixed-size bytes), y, optional weight w and hash h, then one block of statistics.
     """
     packer = _Packer(packing, place, valid)
     pending: list[tuple[pa.RecordBatch, Array]] = []
     for batch in batches:
-        at = 0
-        while at < batch.num_rows:
-            piece = batch.slice(at, packer.piece_rows)
-            at += piece.num_rows
+        offset = 0
+        while offset < batch.num_rows:
+            piece = batch.slice(offset, packer.piece_rows)
+            offset += piece.num_rows
             if (packed := packer.pack(piece)) is not None:
                 rows, in_valid = packed
                 shard = placement.ranks_of(rows.column("h").to_numpy())
@@ -78,33 +84,39 @@ def pack_batches(
 
 
 def packed_rows(batch: pa.RecordBatch, packing: Packing, start: int = 0) -> tuple[Array, Array]:
-    """Features for scoring: (x (M, *shape) in the stored dtype, usable (N,) bool marking the M rows it holds).
+    """Validate and pack the features of a batch for prediction.
 
-    start: number of the first row, for messages. Errors: DataError for faults that `handle_invalid` does not forgive.
+    Args:
+        batch: N input rows.
+        packing: How the columns are read and stored.
+        start: Index of the first row, for messages.
+
+    Returns:
+        The features (M, *shape) of the valid rows in their storage dtype, and a mask (N,) that selects those rows.
+
+    Raises:
+        DataError: If a row is invalid and `handle_invalid` does not allow that.
     """
-    found, field = Findings(batch.num_rows, start=start), packing.features
+    problems, field = Findings(batch.num_rows, start=start), packing.features
     if field.kind == "table":
-        x, _ = records(field.table, as_columns(batch, packing.spec, found), packing.spec.missing, found)
+        x, _ = records(field.table, as_columns(batch, packing.spec, problems), packing.spec.missing, problems)
     else:
-        x, field = matrix(field, batch, found)
+        x, field = matrix(field, batch, problems)
     stats = Stats()
-    stats.add_findings(found)
+    stats.add_findings(problems)
     text = complaint(stats, packing)
     if text is not None:
         raise DataError(text)
-    x = x[~found.bad] if found.bad.any() else x
+    x = x[~problems.bad] if problems.bad.any() else x
     if field.kind == "table":
-        return x, ~found.bad
+        return x, ~problems.bad
     x = numeric(field, x)
-    return x.reshape(len(x), *(field.shape or ())), ~found.bad
+    return x.reshape(len(x), *(field.shape or ())), ~problems.bad
 
 
 def labelled_rows(batch: pa.RecordBatch, packing: Packing, start: int = 0) -> LabelledRows | None:
-    """Features, label and weight as training stores them, in the order of the batch; None where no row is usable.
-
-    start and errors: as in `packed_rows`.
-    """
-    packer = _Packer(packing, 0, valid=True)  # validation rows: nothing is learnt of them
+    """Pack features, label and weight in batch order, like `packed_rows`. Return None if no row is valid."""
+    packer = _Packer(packing, 0, valid=True)  # validation rows add no statistics
     packer.stats.rows = start
     packed = packer.pack(batch)
     if text := complaint(packer.stats, packing):
@@ -115,39 +127,39 @@ def labelled_rows(batch: pa.RecordBatch, packing: Packing, start: int = 0) -> La
 
 
 class _Packer:
-    """Packs pieces of one task's input; learns the shapes from the first rows where none are declared."""
+    """Packs one task's input slice by slice, inferring undeclared shapes from the first rows."""
 
     def __init__(self, packing: Packing, place: int, valid: bool | None) -> None:
         assert packing.label is not None
         self.spec, self.features, self.label = packing.spec, packing.features, packing.label
         self._packing = packing
         self.stats = Stats()
-        self.usable: Array = np.empty(0, bool)  # rows of the last piece
-        self._place, self._valid = place, valid
+        self.usable: Array = np.empty(0, bool)  # valid rows of the last slice
+        self._partition, self._valid = place, valid
         self._categories: dict[str, Coded] = {}
 
     @property
     def piece_rows(self) -> int:
-        """Rows whose packed features take about FLUSH_BYTES."""
+        """Number of rows to pack at once, about FLUSH_BYTES of features."""
         if self.features.shape is None:
             return 1 if self.features.kind == "image" else FIRST_ROWS
         return max(1, FLUSH_BYTES // self.features.row_bytes)
 
     def pack(self, piece: pa.RecordBatch) -> tuple[pa.RecordBatch, Array] | None:
-        """(usable rows, packed; which of them are validation rows), or None where no row is usable."""
-        spec, found = self.spec, Findings(piece.num_rows, self._place, self.stats.rows)
+        """Return the valid rows, packed, and their validation mask. Return None if no row is valid."""
+        spec, problems = self.spec, Findings(piece.num_rows, self._partition, self.stats.rows)
         if self.features.kind == "table":
-            table = as_columns(piece, spec, found)
-            rows, self._categories = records(self.features.table, table, spec.missing, found)
+            table = as_columns(piece, spec, problems)
+            rows, self._categories = records(self.features.table, table, spec.missing, problems)
             x = rows.view(f"V{rows.itemsize}")[:, None]
         else:
-            x, self.features = matrix(self.features, piece, found)
-        y = self._target(piece, found)
-        w = None if spec.weight is None else _weights(spec.weight, piece, found)
+            x, self.features = matrix(self.features, piece, problems)
+        y = self._read_target(piece, problems)
+        w = None if spec.weight is None else _read_weights(spec.weight, piece, problems)
         for name in filter(None, (*spec.key, spec.valid_column)):
-            found.add(name, "null", np.flatnonzero(nulls(column(piece, name))), "null")
-        self.stats.add_findings(found)
-        kept = ~found.bad if spec.unlabelled is None else ~found.bad & self._labelled(y, spec.unlabelled)
+            problems.add(name, "null", np.flatnonzero(nulls(column(piece, name))), "null")
+        self.stats.add_findings(problems)
+        kept = ~problems.bad if spec.unlabelled is None else ~problems.bad & self._has_label(y, spec.unlabelled)
         self.usable = kept
         if not kept.any():
             return None
@@ -159,14 +171,14 @@ class _Packer:
             w = None if w is None else w.filter(ok)
         return self._assemble(piece, np.ascontiguousarray(x), y, w)
 
-    def _target(self, piece: pa.RecordBatch, found: Findings) -> pa.Array:
+    def _read_target(self, piece: pa.RecordBatch, problems: Findings) -> pa.Array:
         if self.label.kind not in ("list", "vector"):
-            return scalar(self.label, piece, found)
-        y, self.label = matrix(self.label, piece, found)
-        return _fixed(y)
+            return scalar(self.label, piece, problems)
+        y, self.label = matrix(self.label, piece, problems)
+        return _to_fixed_binary(y)
 
-    def _labelled(self, y: pa.Array, absent: int) -> Array:
-        """Which rows have a label (N,)."""
+    def _has_label(self, y: pa.Array, absent: int) -> Array:
+        """Return a mask (N,) of the rows whose label is not the ignored value `absent`."""
         value = pa.scalar(str(absent) if self.label.kind == "string" else absent, y.type)
         return np.asarray(pc.not_equal(y, value).fill_null(True).to_numpy(zero_copy_only=False))
 
@@ -184,22 +196,22 @@ class _Packer:
         self.stats.shapes.add((self.features.shape or (), self.label.shape or ()))
         rows = TrainingRows(x, y, None if w is None else w.to_numpy(), h, self._categories)
         self.stats.learn(self._packing, rows, ~valid)
-        columns = [_described("x", _fixed(x), self.features), _described("y", y, self.label)]
+        columns = [_attach_metadata("x", _to_fixed_binary(x), self.features), _attach_metadata("y", y, self.label)]
         columns += [] if w is None else [(pa.field("w", pa.float64()), w)]
         columns += [(pa.field("h", pa.uint64()), pa.array(h))]
         return pa.RecordBatch.from_arrays([a for _, a in columns], schema=pa.schema([f for f, _ in columns])), valid
 
 
 def joined(batches: list[pa.RecordBatch]) -> pa.RecordBatch:
-    """Batches of one schema as a single one."""
+    """Concatenate batches that have the same schema."""
     return pa.Table.from_batches(batches).combine_chunks().to_batches()[0]
 
 
-def _weights(name: str, piece: pa.RecordBatch, found: Findings) -> pa.Array:
-    w = scalar(Field((name,), "float", "float64"), piece, found)
+def _read_weights(name: str, piece: pa.RecordBatch, problems: Findings) -> pa.Array:
+    w = scalar(Field((name,), "float", "float64"), piece, problems)
     negative = np.flatnonzero(w.to_numpy() < 0)
     if len(negative):
-        found.add(name, "negative weight", negative, w[int(negative[0])].as_py())
+        problems.add(name, "negative weight", negative, w[int(negative[0])].as_py())
     return w
 
 
@@ -210,25 +222,25 @@ def _hash(key: tuple[str, ...], piece: pa.RecordBatch, x: Array, y: pa.Array, w:
     return keyed(combine([hash_column(column(piece, name)) for name in key]), combine(content))
 
 
-def _fixed(x: Array) -> pa.Array:
-    """Rows of x (N, width) as fixed-size bytes, without a copy where x is contiguous."""
+def _to_fixed_binary(x: Array) -> pa.Array:
+    """View the rows of x (N, width) as an Arrow fixed-size binary array, copying only if x is not contiguous."""
     x = np.ascontiguousarray(x)
     return pa.FixedSizeBinaryArray.from_buffers(pa.binary(x.shape[1] * x.itemsize), len(x), [None, pa.py_buffer(x)])
 
 
-def _described(name: str, values: pa.Array, field: Field) -> tuple[pa.Field, pa.Array]:
-    """A column that says itself what its bytes mean."""
-    meaning = {"dtype": field.dtype, "shape": json.dumps(field.shape)}
-    return pa.field(name, values.type, metadata=meaning), values
+def _attach_metadata(name: str, values: pa.Array, field: Field) -> tuple[pa.Field, pa.Array]:
+    """Pair a column with an Arrow field whose metadata records its dtype and shape."""
+    metadata = {"dtype": field.dtype, "shape": json.dumps(field.shape)}
+    return pa.field(name, values.type, metadata=metadata), values
 
 
 def _split(pending: list[tuple[pa.RecordBatch, Array]]) -> Iterator[PackedRows]:
-    """Packed rows as one block for each shard and split; group = 2 * shard + split."""
+    """Split buffered rows into one block per group, where group = 2 * shard + is_validation."""
     rows = joined([r for r, _ in pending])
     group = np.concatenate([g for _, g in pending])
     if (group != group[0]).any():
         order = np.argsort(group, kind="stable")
         rows, group = rows.take(pa.array(order)), group[order]
     starts = np.flatnonzero(np.diff(group, prepend=-1))
-    for at, stop in zip(starts, [*starts[1:], len(group)], strict=True):
-        yield PackedRows(int(group[at]) // 2, bool(group[at] % 2), rows.slice(at, stop - at))
+    for offset, stop in zip(starts, [*starts[1:], len(group)], strict=True):
+        yield PackedRows(int(group[offset]) // 2, bool(group[offset] % 2), rows.slice(offset, stop - offset))

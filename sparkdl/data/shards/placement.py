@@ -1,4 +1,4 @@
-"""Which worker reads which part of the rows."""
+"""Assignment of data partitions to worker ranks."""
 
 from __future__ import annotations
 
@@ -16,47 +16,51 @@ __all__ = ["Placement"]
 
 @dataclass(frozen=True)
 class Placement:
-    """`parts[rank]` is the part of the rows that a rank reads, from 0, or None for one that reads none.
+    """Assigns each hash partition of the data to exactly one rank.
 
-    Every part has one reader. The rows of a part depend on the number of parts alone, not on who reads them; and on
-    `ranges`, if given: the rows are cut by hash into so many ranges, of which each lies whole in one part.
+    Args:
+        parts: Partition index for each rank, or None for a rank that reads no data, such as a parameter server.
+        ranges: If given, rows are first cut into this many hash ranges, and no range spans two partitions.
+
+    Raises:
+        ValueError: If the partition indices are not a permutation of 0..P-1.
     """
 
     parts: tuple[int | None, ...]
     ranges: int | None = None
 
     def __post_init__(self) -> None:
-        found = sorted(part for part in self.parts if part is not None)
-        if not found or found != list(range(len(found))):
-            raise InvalidValueError(f"Each part, from 0 on, needs one rank that reads it; got {self.parts}.")
+        indices = sorted(part for part in self.parts if part is not None)
+        if not indices or indices != list(range(len(indices))):
+            raise InvalidValueError(f"Each data partition 0..P-1 needs one rank that reads it; got {self.parts}.")
 
     @classmethod
     def of(cls, ranks: int, idle: int = 0, ranges: int | None = None) -> Placement:
-        """One part for every rank but the first `idle`. Errors: ValueError where none is left to read."""
+        """Create a placement with one partition for each of `ranks` ranks, except the first `idle` ones."""
         return cls((*[None] * idle, *range(ranks - idle)), ranges)
 
     @cached_property
     def readers(self) -> Array:
-        """The rank that reads each part (P,) int64."""
-        found = [(part, rank) for rank, part in enumerate(self.parts) if part is not None]
-        return np.array([rank for _, rank in sorted(found)], np.int64)
+        """The rank that reads each partition, shape (P,)."""
+        pairs = [(part, rank) for rank, part in enumerate(self.parts) if part is not None]
+        return np.array([rank for _, rank in sorted(pairs)], np.int64)
 
     def ranks_of(self, h: Array) -> Array:
-        """The rank (N,) int64 that reads each row, by its hash h (N,) uint64."""
-        return self._by_range[owner(h, len(self._by_range))]
+        """Return the rank (N,) that reads each row, given the row hashes h (N,)."""
+        return self._range_ranks[owner(h, len(self._range_ranks))]
 
     def ranges_of(self, rank: int) -> list[int]:
-        """The numbers of the ranges that a rank reads."""
-        found: list[int] = np.flatnonzero(self._by_range == rank).tolist()
-        return found
+        """Return the indices of the hash ranges that `rank` reads."""
+        indices: list[int] = np.flatnonzero(self._range_ranks == rank).tolist()
+        return indices
 
     @property
     def largest_share(self) -> float:
-        """The share of all ranges that lies in the largest part."""
-        return float(np.bincount(self._by_range).max() / len(self._by_range))
+        """The fraction of all hash ranges that is in the largest partition."""
+        return float(np.bincount(self._range_ranks).max() / len(self._range_ranks))
 
     @cached_property
-    def _by_range(self) -> Array:
+    def _range_ranks(self) -> Array:
         """The rank that reads each range."""
         parts = len(self.readers)
         ranges = self.ranges or parts

@@ -1,4 +1,4 @@
-"""Rows of numbers of several types, packed without gaps, and the way back to a matrix."""
+"""Lossless packing of numeric columns with mixed dtypes into fixed-size records."""
 
 from __future__ import annotations
 
@@ -13,36 +13,33 @@ __all__ = ["Record", "common_type", "record"]
 
 
 class Record:
-    """How a row holds D numbers of different types: those of one type side by side, each exactly as it came.
-
-    dtype: of a packed row, one field a type.
-    """
+    """The packed layout of D numeric columns. Its structured `dtype` has one subarray field per column dtype."""
 
     def __init__(self, types: Sequence[str]) -> None:
-        places = {name: [i for i, t in enumerate(types) if t == name] for name in dict.fromkeys(types)}
-        self.dtype = np.dtype([(name, name, (len(at),)) for name, at in places.items()])
-        self._common = np.result_type(*places)
-        # Packed, the columns stand in the order of `places`; column j of the matrix is packed at _place[j].
-        self._place = np.argsort(np.concatenate([np.array(at) for at in places.values()]))
+        by_dtype = {name: [i for i, t in enumerate(types) if t == name] for name in dict.fromkeys(types)}
+        self.dtype = np.dtype([(name, name, (len(indices),)) for name, indices in by_dtype.items()])
+        self._common = np.result_type(*by_dtype)
+        # Columns are grouped by dtype. Column j of the matrix is stored at _positions[j].
+        self._positions = np.argsort(np.concatenate([np.array(indices) for indices in by_dtype.values()]))
 
     def columns(self, rows: Array) -> list[Array]:
-        """Views (N,) of all D columns of packed rows (N,), in the order of the table."""
+        """Return a view (N,) of each column of packed rows, in the original column order."""
         packed = [rows[name][:, j] for name in self.dtype.names or () for j in range(self.dtype[name].shape[0])]
-        return [packed[place] for place in self._place]
+        return [packed[position] for position in self._positions]
 
     def matrix(self, rows: Array) -> Array:
-        """Packed rows (N,), as raw bytes too, -> (N, D) of the type that holds the numbers of all."""
+        """Unpack rows (N,), structured or as raw bytes, into a matrix (N, D) of their common dtype."""
         rows = rows.view(self.dtype)
         packed = np.concatenate([rows[name] for name in self.dtype.names or ()], axis=1, dtype=self._common)
-        return packed.take(self._place, axis=1)
+        return packed.take(self._positions, axis=1)
 
 
 @lru_cache(maxsize=64)
 def record(dtype: str) -> Record | None:
-    """The record that `dtype`, as a field or a file has it, describes; None where all numbers are of one type."""
+    """Return the layout for a comma-separated list of dtypes, or None for a single dtype."""
     return Record(dtype.split(",")) if "," in dtype else None
 
 
 def common_type(types: Sequence[str]) -> str:
-    """One type where all are equal, otherwise all of them: `int32,float32,int32`."""
+    """Return the dtype that all columns share, or else a list such as "int32,float32,int32"."""
     return types[0] if len(set(types)) == 1 else ",".join(types)

@@ -1,4 +1,4 @@
-"""The files that training reads: one worker's rows, memory-mapped, in the order of their hashes."""
+"""Shard files: one worker's rows, memory-mapped and indexed in hash order."""
 
 from __future__ import annotations
 
@@ -12,18 +12,26 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.data.shards.records import Record, record
+from sparkdl.errors import SparkdlError
 
 __all__ = ["Handle", "Piece", "Rows", "Shard", "ShardMissing", "stored_columns", "stored_rows"]
 
-RESIDENT_BYTES = 64 << 20  # of a file that may stay mapped in the process's memory
+RESIDENT_BYTES = 64 << 20  # larger files have their pages released after each access
 
 
-class ShardMissing(Exception):
-    """A shard's file is not where its handle says, or is another one; the handle must be made anew."""
+class ShardMissing(SparkdlError):
+    """A shard file is absent or does not match its handle, so the shard must be rebuilt."""
 
 
 class Piece(NamedTuple):
-    """One file: place, rows, size, and the sum of the row hashes modulo 2^64. No rows, no file."""
+    """Description of one shard file.
+
+    Attributes:
+        path: Location on the worker's disk. Empty if there are no rows.
+        rows: Number of rows.
+        bytes: File size.
+        checksum: Sum of the row hashes modulo 2**64.
+    """
 
     path: str
     rows: int
@@ -32,7 +40,14 @@ class Piece(NamedTuple):
 
 
 class Handle(NamedTuple):
-    """One worker's data: its training and validation rows, and what was learnt in passing (a `Stats` as JSON)."""
+    """A reference to one worker's shard.
+
+    Attributes:
+        part: Shard index.
+        train: File of training rows.
+        valid: File of validation rows.
+        stats: Dataset statistics collected while writing, as JSON.
+    """
 
     part: int
     train: Piece
@@ -41,7 +56,7 @@ class Handle(NamedTuple):
 
 
 class Rows(NamedTuple):
-    """Rows as stored: x (N, *shape), y (N, ...), w (N,) or None."""
+    """Stored rows before preprocessing: features x (N, *shape), targets y (N, ...) and weights w (N,) or None."""
 
     x: Array
     y: Array
@@ -49,11 +64,15 @@ class Rows(NamedTuple):
 
 
 class Shard:
-    """One file of rows. Row i is the one with the i-th smallest hash.
+    """A memory-mapped shard file, in which row i is the row with the i-th smallest hash.
 
-    The file is memory-mapped, and rows are copied out of it. A file of at most RESIDENT_BYTES may stay in the process's
-    memory; of a larger one no more than a record batch does: a shard may be larger than memory. Closing it releases the
-    map.
+    A shard may be larger than memory: above RESIDENT_BYTES, only one record batch is resident at a time.
+
+    Args:
+        piece: The file to open.
+
+    Raises:
+        ShardMissing: If the file is absent or its checksum does not match.
     """
 
     def __init__(self, piece: Piece) -> None:
@@ -61,8 +80,8 @@ class Shard:
         self._path = piece.path
         self._map: mmap.mmap | None = None
         self._batches: list[dict[str, Any]] = []
-        self._record: Record | None = None  # of features that have several types
-        self._places: list[tuple[int, int]] = []  # each batch's start and length in the file, in whole pages
+        self._record: Record | None = None  # set if the features have mixed dtypes
+        self._page_ranges: list[tuple[int, int]] = []  # each batch's start and length in the file, in whole pages
         hashes = self._open() if self.rows else np.empty(0, np.uint64)
         self._starts = np.cumsum([0, *(len(b["h"]) for b in self._batches)])
         checksum = int(hashes.sum(dtype=np.uint64))
@@ -75,7 +94,7 @@ class Shard:
 
     @classmethod
     def open(cls, piece: Piece) -> Shard:
-        """Map the file. Errors: ShardMissing where it is absent or not the one that was written."""
+        """Memory-map the file `piece`. Raises ShardMissing if it is absent or its checksum does not match."""
         return cls(piece)
 
     @property
@@ -85,30 +104,30 @@ class Shard:
         return h
 
     def gather(self, index: Array) -> Rows:
-        """The rows with these places (N,) in the order of hashes, copied."""
+        """Copy the rows at the given indices (N,) out of the file."""
         if not self._batches:
             return Rows(np.empty(0), np.empty(0), None)
-        place = self._order[index].astype(np.int64)
-        by_place = np.argsort(place)
-        bounds = np.searchsorted(place[by_place], self._starts)
-        out = {name: _like(self._batches[0][name], len(place)) for name in self._batches[0] if name != "h"}
+        position = self._order[index].astype(np.int64)
+        file_order = np.argsort(position)
+        bounds = np.searchsorted(position[file_order], self._starts)
+        out = {name: _allocate_like(self._batches[0][name], len(position)) for name in self._batches[0] if name != "h"}
         for i, batch in enumerate(self._batches):
-            slots = by_place[bounds[i] : bounds[i + 1]]
-            if len(slots):
-                rows = place[slots] - self._starts[i]
+            destinations = file_order[bounds[i] : bounds[i + 1]]
+            if len(destinations):
+                rows = position[destinations] - self._starts[i]
                 for name, target in out.items():
-                    target[slots] = _pick(batch[name], rows)
+                    target[destinations] = _take_rows(batch[name], rows)
                 self._release(i)
         x = out["x"] if self._record is None else self._record.matrix(out["x"])
         return Rows(x, out["y"], out.get("w"))
 
     def chunks(self, rows: int) -> Iterator[Rows]:
-        """All rows, `rows` at a time, in the order of hashes: sums over them come out the same however they arrived."""
-        for at in range(0, self.rows, rows):
-            yield self.gather(np.arange(at, min(at + rows, self.rows)))
+        """Yield all rows, `rows` at a time. Hash order makes sums independent of the order of writing."""
+        for offset in range(0, self.rows, rows):
+            yield self.gather(np.arange(offset, min(offset + rows, self.rows)))
 
     def close(self) -> None:
-        """Release the map; the shard has no rows afterwards."""
+        """Unmap the file. The shard is empty afterwards."""
         self._batches.clear()
         self.rows = 0
         if self._map is not None:
@@ -122,7 +141,7 @@ class Shard:
         self.close()
 
     def _open(self) -> Array:
-        """Map the file and find its columns; returns the hashes in the order of the file."""
+        """Map the file, create views of its columns, and return the row hashes in file order."""
         try:
             with open(self._path, "rb") as f:
                 self._map = mmap.mmap(f.fileno(), 0, access=mmap.ACCESS_READ)
@@ -133,37 +152,37 @@ class Shard:
                 batch = reader.get_batch(i)
                 self._record = record(batch.schema.field("x").metadata[b"dtype"].decode())
                 self._batches.append(stored_columns(batch))
-                self._places.append(_place(batch, buffer.address))
+                self._page_ranges.append(_find_page_range(batch, buffer.address))
                 hashes.append(self._batches[i]["h"].copy())
                 self._release(i)
         except (OSError, ValueError, pa.ArrowInvalid) as e:
-            raise ShardMissing(f"{self._path}: {e}") from e
+            raise ShardMissing(f"Cannot open the shard file {self._path}: {e}") from e
         return np.concatenate(hashes)
 
     def _release(self, i: int) -> None:
-        """Of a large file, forget the pages of record batch i; they stay in the kernel's cache.
+        """Release the pages of record batch `i` of a large file. They stay in the kernel's page cache.
 
-        Needed at once, for the kernel may map as much as a huge page around each row that is touched.
+        This must happen at once, because the kernel may map a whole huge page around each row that is touched.
         """
         if self._map is not None and len(self._map) > RESIDENT_BYTES and hasattr(mmap, "MADV_DONTNEED"):
-            self._map.madvise(mmap.MADV_DONTNEED, *self._places[i])
+            self._map.madvise(mmap.MADV_DONTNEED, *self._page_ranges[i])
 
 
 def stored_rows(batch: pa.RecordBatch) -> Rows:
-    """All rows of a batch as a file holds them, in their order."""
+    """Convert a batch of packed rows to NumPy arrays, keeping their order."""
     columns = stored_columns(batch)
     rows, packed = np.arange(batch.num_rows), record(batch.schema.field("x").metadata[b"dtype"].decode())
     x = columns["x"] if packed is None else packed.matrix(columns["x"])
-    return Rows(x, _pick(columns["y"], rows), columns.get("w"))
+    return Rows(x, _take_rows(columns["y"], rows), columns.get("w"))
 
 
 def stored_columns(batch: pa.RecordBatch) -> dict[str, Any]:
-    """The columns of a batch, by name, as `Shard` keeps them: views, of records as raw bytes."""
+    """Return a zero-copy view of each column in a batch of packed rows, by name."""
     return {f.name: _view(f, batch.column(f.name)) for f in batch.schema}
 
 
-def _place(batch: pa.RecordBatch, base: int) -> tuple[int, int]:
-    """The pages, counted from `base`, that hold the columns: (start, length) in bytes."""
+def _find_page_range(batch: pa.RecordBatch, base: int) -> tuple[int, int]:
+    """Return the page-aligned (start, length) of a batch's buffers, in bytes from the address `base`."""
     buffers = [b for column in batch.columns for b in column.buffers() if b is not None]
     start = min(b.address for b in buffers) - base
     stop = max(b.address + b.size for b in buffers) - base
@@ -172,7 +191,7 @@ def _place(batch: pa.RecordBatch, base: int) -> tuple[int, int]:
 
 
 def _view(field: pa.Field, values: pa.Array) -> Any:
-    """A column of a record batch as an array over the mapped file; strings stay an Arrow array."""
+    """View a packed column as a NumPy array without copying. String columns stay Arrow arrays."""
     if pa.types.is_string(values.type):
         return values
     if not pa.types.is_fixed_size_binary(values.type):
@@ -184,13 +203,13 @@ def _view(field: pa.Field, values: pa.Array) -> Any:
     return np.frombuffer(data, dtype).reshape(len(values), *json.loads(shape))
 
 
-def _like(column: Any, rows: int) -> Array:
+def _allocate_like(column: Any, rows: int) -> Array:
     if isinstance(column, pa.Array):
         return np.empty(rows, object)
     return np.empty((rows, *column.shape[1:]), column.dtype)
 
 
-def _pick(column: Any, rows: Array) -> Array:
+def _take_rows(column: Any, rows: Array) -> Array:
     if isinstance(column, pa.Array):
         return np.asarray(column.take(pa.array(rows)).to_numpy(zero_copy_only=False))
     picked: Array = column.take(rows, axis=0)

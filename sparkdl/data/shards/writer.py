@@ -1,4 +1,4 @@
-"""Blocks of packed rows into the files of one shard."""
+"""Writing of packed rows to shard files."""
 
 from __future__ import annotations
 
@@ -21,59 +21,59 @@ from sparkdl.errors import TrainingError
 
 __all__ = ["BATCH_BYTES", "PartWriter", "ShardWriter"]
 
-BATCH_BYTES = 16 << 20  # of a record batch: what a writer holds before it writes
-ENDS = ("train", "valid")
+BATCH_BYTES = 16 << 20  # buffered before a record batch is written
+SPLITS = ("train", "valid")
 
 
 class ShardWriter:
     """Streams packed rows into one uncompressed Arrow file, in record batches of about BATCH_BYTES.
 
-    The file appears under `path` when it is complete; without rows there is none.
+    The file is renamed to `path` once it is complete. If there are no rows, no file is created.
     """
 
     def __init__(self, path: str, batch_bytes: int = BATCH_BYTES) -> None:
-        self._path, self._aside = path, path + ".part"
+        self._path, self._temporary_path = path, path + ".part"
         self._batch_bytes = batch_bytes
         self._pending: list[pa.RecordBatch] = []
-        self._held = self._rows = self._written = self._checksum = 0
+        self._pending_bytes = self._rows = self._written = self._checksum = 0
         self._schema: pa.Schema | None = None
         self._file: pa.OSFile | None = None
         self._out: pa.RecordBatchFileWriter | None = None
 
     def write(self, rows: pa.RecordBatch) -> None:
-        """Add rows. Those whose shapes differ from the first ones' are left out: the statistics tell of them."""
+        """Append rows. Blocks with another shape than the first are dropped here and reported by the statistics."""
         self._schema = self._schema or rows.schema
         if rows.schema != self._schema:
             return
         self._pending.append(rows)
-        self._held += rows.nbytes
+        self._pending_bytes += rows.nbytes
         self._rows += rows.num_rows
         self._checksum += int(rows.column("h").to_numpy().sum(dtype=np.uint64))
-        if self._held >= self._batch_bytes:
-            with _full_disk(self._path, self._written):
+        if self._pending_bytes >= self._batch_bytes:
+            with _explain_full_disk(self._path, self._written):
                 self._flush()
 
     def close(self) -> Piece:
-        """Complete the file."""
+        """Finish the file and return its description."""
         if not self._rows:
             return Piece("", 0, 0, 0)
-        with _full_disk(self._path, self._written):
+        with _explain_full_disk(self._path, self._written):
             self._flush()
-            self._shut()
-        os.replace(self._aside, self._path)
+            self._close_file()
+        os.replace(self._temporary_path, self._path)
         return Piece(self._path, self._rows, os.path.getsize(self._path), self._checksum % 2**64)
 
     def discard(self) -> None:
-        """Leave nothing behind."""
-        with suppress(OSError):  # what is left to write need not find room
-            self._shut()
-        for path in (self._aside, self._path):
+        """Close and delete the file, whether or not it is complete."""
+        with suppress(OSError):  # closing may fail on a full disk
+            self._close_file()
+        for path in (self._temporary_path, self._path):
             if os.path.exists(path):
                 os.remove(path)
 
     def _flush(self) -> None:
         if self._out is None:
-            self._file = pa.OSFile(self._aside, "wb")
+            self._file = pa.OSFile(self._temporary_path, "wb")
             self._out = pa.ipc.new_file(self._file, self._schema)
         if self._pending:
             large = min(rows.nbytes for rows in self._pending) >= self._batch_bytes // 4
@@ -81,9 +81,9 @@ class ShardWriter:
                 self._out.write_batch(rows)
                 self._written += rows.nbytes
         self._pending.clear()
-        self._held = 0
+        self._pending_bytes = 0
 
-    def _shut(self) -> None:
+    def _close_file(self) -> None:
         if self._out is not None and self._file is not None:
             out, file, self._out, self._file = self._out, self._file, None, None
             with file:
@@ -91,8 +91,8 @@ class ShardWriter:
 
 
 @contextmanager
-def _full_disk(path: str, written: int) -> Iterator[None]:
-    """Say of a write that finds no room where that was, and which setting names another place."""
+def _explain_full_disk(path: str, written: int) -> Iterator[None]:
+    """Convert a disk-full error to a TrainingError that names the host, the folder and the setting to change."""
     try:
         yield
     except OSError as e:
@@ -102,39 +102,39 @@ def _full_disk(path: str, written: int) -> Iterator[None]:
         setting = "spark.local.dir" if "SPARK_LOCAL_DIRS" in os.environ else "TMPDIR"
         raise TrainingError(
             f"no space is left on host {socket.gethostname()} in {folder}: {written / 1e6:,.0f} MB of a shard were "
-            f"written, and there is more to come. Free some, or name a folder on a larger disk in {setting}."
+            f"written before the disk filled up. Free some space, or set a folder on a larger disk in {setting}."
         ) from e
 
 
 class PartWriter:
-    """Writes one shard: training and validation rows apart, and the notes that come with them.
+    """Writes the training and validation files of one shard and merges its statistics.
 
-    With the packing of its rows it divides those that are equal between the two (see `EqualRows`).
-
-    A context manager: an exception inside leaves no file behind. Names are never used twice, so that a task that is
-    tried again, or runs twice, cannot spoil a file that is being read.
+    Given a `packing`, it also splits duplicate rows between the two files. As a context manager, it deletes the files
+    on error. File names are unique, so a retried or speculative task cannot overwrite a file that is in use.
     """
 
     def __init__(self, part: int, folder: str, batch_bytes: int = BATCH_BYTES, packing: Packing | None = None) -> None:
         os.makedirs(folder, mode=0o700, exist_ok=True)
         name = os.path.join(folder, f"shard-{part:05d}-{uuid.uuid4().hex[:12]}")
         self.part = part
-        self._files = {valid: ShardWriter(f"{name}.{end}.arrow", batch_bytes) for valid, end in enumerate(ENDS)}
-        self._stats, self._equals = Stats(), None if packing is None else EqualRows(packing)
+        self._files = {valid: ShardWriter(f"{name}.{split}.arrow", batch_bytes) for valid, split in enumerate(SPLITS)}
+        self._stats, self._duplicates = Stats(), None if packing is None else EqualRows(packing)
 
     def add(self, block: PackedRows) -> None:
-        """Take one block."""
+        """Write a block of rows, or merge a block of statistics."""
         if block.note is not None:
             self._stats.merge(Stats.from_json(block.note))
         if block.rows is not None:
-            divided = [(block.valid, block.rows)] if self._equals is None else self._equals(block.valid, block.rows)
+            divided = (
+                [(block.valid, block.rows)] if self._duplicates is None else self._duplicates(block.valid, block.rows)
+            )
             for valid, rows in divided:
                 self._files[valid].write(rows)
 
     def close(self) -> Handle:
-        """Complete the shard."""
-        if self._equals is not None:
-            self._stats.merge(self._equals.stats)
+        """Finish both files and return the shard's handle."""
+        if self._duplicates is not None:
+            self._stats.merge(self._duplicates.stats)
         return Handle(self.part, self._files[False].close(), self._files[True].close(), self._stats.to_json())
 
     def __enter__(self) -> PartWriter:

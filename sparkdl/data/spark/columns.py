@@ -1,7 +1,7 @@
-"""Columns on their way from Spark into Python: numbers of one type travel as one array a row.
+"""Efficient transfer of DataFrame columns to Python workers.
 
-Spark writes Arrow data value by value and, after every row, adds up the sizes of all columns: for a table of 40 numbers
-that takes longer than reading them from Parquet. Arrays made by its generated code halve it.
+Spark's Arrow writer sums the sizes of all columns after every row. For 40 numeric columns this takes longer than
+reading them from Parquet. Bundling numbers of one type into an array column halves that time.
 """
 
 from __future__ import annotations
@@ -28,86 +28,83 @@ __all__ = [
     "restored",
 ]
 
-Groups = tuple[tuple[int, ...], ...]  # of each column that travels, the places of those it holds
-TableReader = Callable[[Iterator[pa.RecordBatch]], Iterator[pa.RecordBatch]]  # what a task gets -> batches of the table
+Groups = tuple[tuple[int, ...], ...]  # for each bundle, the indices of its original columns
+TableReader = Callable[[Iterator[pa.RecordBatch]], Iterator[pa.RecordBatch]]  # task input -> data batches
 
 
 def bundled(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, Groups]:
-    """The named columns as c0, c1, ..., of which those that hold several are arrays, and what each holds.
-
-    (Spark's mapInArrow does not take every name that a column may have.)
-    """
+    """Select the named columns as bundles (see `grouped`), renamed c0, c1, ... since mapInArrow rejects some names."""
     columns, groups = grouped(df, names)
     return df.select(*(c.alias(f"c{i}") for i, c in enumerate(columns))), groups
 
 
 def read_by_spark(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, TableReader]:
-    """The named columns of df on their way to tasks, and what gives these the table."""
+    """Return a DataFrame of bundled columns, and the function that unbundles its batches in a task."""
     columns, groups = bundled(df, names)
-    return columns, partial(_restored_batches, tuple(names), groups)
+    return columns, partial(_unbundle_batches, tuple(names), groups)
 
 
 def grouped(df: DataFrame, names: Sequence[str]) -> tuple[list[Column], Groups]:
-    """The named columns, numbers of one type together as an array, and which of the names each of them holds."""
-    together: dict[DataType | int, list[int]] = {}
-    for place, name in enumerate(names):
+    """Bundle numeric columns of equal type into arrays. Return the new columns and each one's indices in `names`."""
+    by_type: dict[DataType | int, list[int]] = {}
+    for index, name in enumerate(names):
         kind = df.schema[name].dataType
-        plain = isinstance(kind, NumericType | BooleanType)
-        together.setdefault(kind if plain else place, []).append(place)
-    groups = tuple(map(tuple, together.values()))
-    columns = [[named_column(names[place]) for place in group] for group in groups]
+        is_numeric = isinstance(kind, NumericType | BooleanType)
+        by_type.setdefault(kind if is_numeric else index, []).append(index)
+    groups = tuple(map(tuple, by_type.values()))
+    columns = [[named_column(names[index]) for index in group] for group in groups]
     return [group[0] if len(group) == 1 else F.array(*group) for group in columns], groups
 
 
 def restored(batch: pa.RecordBatch, names: Sequence[str], groups: Groups) -> pa.RecordBatch:
-    """A batch of `bundled` columns as the table had them."""
+    """Split a batch of bundled columns back into the original columns."""
     columns: dict[int, pa.Array] = {}
     n = batch.num_rows
     for group, values in zip(groups, batch.columns, strict=True):
         if len(group) == 1:
             columns[group[0]] = values
             continue
-        turned = values.flatten().take(_transposed(n, len(group)))
-        columns |= {place: turned.slice(j * n, n) for j, place in enumerate(group)}
+        transposed = values.flatten().take(_transpose_indices(n, len(group)))
+        columns |= {index: transposed.slice(j * n, n) for j, index in enumerate(group)}
     return pa.RecordBatch.from_arrays([columns[i] for i in range(len(names))], list(names))
 
 
-def _restored_batches(
+def _unbundle_batches(
     names: Sequence[str], groups: Groups, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     return (restored(batch, names, groups) for batch in batches)
 
 
 @lru_cache(maxsize=8)  # most batches have the same number of rows
-def _transposed(rows: int, columns: int) -> pa.Array:
-    """Where the elements of a matrix (rows, columns) lie, column by column."""
-    places: Array = np.arange(rows * columns, dtype=np.int32).reshape(rows, columns)
-    return pa.array(places.T.ravel())
+def _transpose_indices(rows: int, columns: int) -> pa.Array:
+    """Return the flat indices that transpose a row-major matrix (rows, columns)."""
+    indices: Array = np.arange(rows * columns, dtype=np.int32).reshape(rows, columns)
+    return pa.array(indices.T.ravel())
 
 
 def repartition_by_id(df: DataFrame, parts: int, name: str) -> DataFrame:
-    """df in as many partitions, each row in that whose number stands in the integer column of this name."""
+    """Repartition `df` into `parts` partitions, using the integer column `name` as the partition ID."""
     if hasattr(df, "repartitionById"):
         return df.repartitionById(parts, name)
-    # Spark 4.0 chooses partitions by hash alone: it is given numbers whose hashes lead where they should.
+    # Up to Spark 4.0 there is only hash partitioning, so map each ID to a number that hashes to it.
     numbers = F.array(*(F.lit(number) for number in _numbers_by_hash(parts)))
     return df.repartition(parts, F.get(numbers, named_column(name)))
 
 
 @lru_cache(maxsize=8)
 def _numbers_by_hash(parts: int) -> tuple[int, ...]:
-    """For each partition a number that Spark's hash partitioning sends there."""
-    found: Array = np.full(parts, -1)
+    """Find, for each partition, an integer that Spark's hash partitioning assigns to it."""
+    keys: Array = np.full(parts, -1)
     start, step = 0, 16 * parts
-    while (found < 0).any():
+    while (keys < 0).any():
         numbers = np.arange(start, start + step, dtype=np.uint32)
-        found[_hash(numbers).astype(np.int64) % parts] = numbers
+        keys[_murmur3(numbers).astype(np.int64) % parts] = numbers
         start += step
-    return tuple(found.tolist())
+    return tuple(keys.tolist())
 
 
-def _hash(numbers: Array) -> Array:
-    """Murmur3 (x86, 32 bits) of integers with the seed 42, as Spark has it (n,) -> int32 (n,)."""
+def _murmur3(numbers: Array) -> Array:
+    """Compute Spark's hash of integers: 32-bit Murmur3 with seed 42."""
     k = numbers * np.uint32(0xCC9E2D51)
     k = (k << np.uint32(15) | k >> np.uint32(17)) * np.uint32(0x1B873593)
     h = k ^ np.uint32(42)
@@ -119,5 +116,5 @@ def _hash(numbers: Array) -> Array:
 
 
 def named_column(name: str) -> Column:
-    """A column by its name, which may hold dots."""
+    """Refer to a column by its literal name, which may contain dots or backticks."""
     return F.col("`" + name.replace("`", "``") + "`")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import asdict
 from functools import partial
@@ -29,7 +30,7 @@ from sparkdl.data.io.files import conform_batch
 from sparkdl.data.io.hive_partitions import parse_partitions, partition_types
 from sparkdl.data.io.inference import ColumnProfile
 from sparkdl.data.io.options import TEXT_FORMATS, ReaderChoices, detect_format, is_listing_option, select_storable
-from sparkdl.data.io.text_table import ScanResult, Split, TextReader, TextTable
+from sparkdl.data.io.text_table import ScanResult, Split, TextReader, TextTable, merge_profiles
 from sparkdl.data.spark.columns import named_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, readable
 from sparkdl.data.spark.native_csv import read_natively
@@ -214,8 +215,19 @@ def _coalesce(chunks: Iterator[bytes]) -> Iterator[bytes]:
 def _scan_splits(
     reader: TextReader, layouts: Mapping[str, Layout], batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
+    """Scan a task's splits. The profiles of finished files are merged here, to keep the driver's memory small."""
+    results, merged = [], None
     for uri, split in _group_splits(batches):
-        yield pa.record_batch({"uri": [uri], "result": [_encode_result(reader.scan(split, layouts.get(split.path)))]})
+        result = reader.scan(split, layouts.get(split.path))
+        if split.at_start and split.at_end and not result.rescan:
+            if merged is None:
+                merged = result.profiles
+            else:
+                merge_profiles(merged, result.profiles)
+                result.profiles = {}
+        results.append((uri, result))
+    for uri, result in results:
+        yield pa.record_batch({"uri": [uri], "result": [_encode_result(result)]})
 
 
 def _read_splits(
@@ -246,5 +258,5 @@ def _decode_result(text: str) -> ScanResult:
     for name, (encoded, has_text, all_quoted, ambiguous) in profiles.items():
         types = encoded and {f.name: f.type for f in pa.ipc.read_schema(pa.py_buffer(bytes.fromhex(encoded)))}
         profiles[name] = ColumnProfile(types, has_text, all_quoted, {(a, b): value for (a, b), value in ambiguous})
-    state["warnings"], layout["names"] = set(state["warnings"]), tuple(layout["names"])
+    state["warnings"], layout["names"] = set(state["warnings"]), tuple(map(sys.intern, layout["names"]))
     return ScanResult(ReadState(**state), Layout(**layout), profiles, error, rescan)

@@ -1,8 +1,8 @@
-"""Spooling with Spark: a DataFrame into one shard a worker, on the executors' disks, in one pass over the data.
+"""Materialization of a DataFrame as one shard per worker on the executors' disks, in a single pass.
 
-Two stages with one shuffle between them. The first runs where the input lies: it checks rows, packs them into blocks
-of a few MiB and says which shard owns each block. The second writes each shard's blocks to local scratch and yields
-one small handle. The handles are persisted; later jobs run over them, and their lineage makes a lost shard anew.
+The first stage validates rows and packs them into blocks of a few MiB, each addressed to a shard. After a shuffle, the
+second stage writes each shard to local scratch space and yields a small handle. The handles are persisted: later jobs
+run over them, and their lineage rebuilds a lost shard.
 """
 
 from __future__ import annotations
@@ -51,9 +51,12 @@ BLOCKS = "part int, valid boolean, rows binary, note string"
 
 
 class SparkShards:
-    """The shards of a fit on the executors' disks; leaving the context deletes them.
+    """Training shards on the executors' disks. As a context manager, it deletes them on exit.
 
-    kept: the handles as Spark keeps them. handles: the same on the driver, in order.
+    Attributes:
+        kept: The shard handles as a persisted Spark dataset.
+        handles: The driver's copy of the handles, in rank order.
+        info: Description of the data.
     """
 
     def __init__(
@@ -68,35 +71,29 @@ class SparkShards:
         self._folder, self._over = folder, over
 
     def delete(self) -> None:
-        """Remove the files, by a job that goes where they are unless the driver sees them, and forget the handles."""
-        _clean(self.kept, self._folder, self.handles)
+        """Delete the shard files and unpersist their handles."""
+        _delete_shards(self.kept, self._folder, self.handles)
 
     def rebuild(self) -> None:
-        """Write every shard anew, from the shuffle or the source, where a task has not found one where it ran.
-
-        Errors: as `complete`.
-        """
+        """Rewrite all shards after a task failed to find its own. Raises TrainingError if the source changed."""
         self.kept.renew()
         self.complete()
 
     def complete(self) -> None:
-        """Write the shards that were lost with their executors anew; returns once all are there.
-
-        Errors: TrainingError where the rows are no longer the same.
-        """
+        """Rewrite the shards that were lost with their executors. Raises TrainingError if the source changed."""
         handles = self.kept.collect()
         for old, new in zip(self.handles, handles, strict=True):
             # Sizes of files may differ: they depend on the order in which blocks arrive.
             if any((a.rows, a.checksum) != (b.rows, b.checksum) for a, b in zip(old[1:3], new[1:3], strict=True)):
                 raise TrainingError(
-                    f"shard {old.part} was lost, and its source has changed since: {old.train.rows:,} training and "
-                    f"{old.valid.rows:,} validation rows then, {new.train.rows:,} and {new.valid.rows:,}, or others, "
-                    "now. Start again, on data that stay as they are."
+                    f"shard {old.part} was lost, and its source has changed since it was written: it had "
+                    f"{old.train.rows:,} training and {old.valid.rows:,} validation rows, and now has a different "
+                    f"{new.train.rows:,} and {new.valid.rows:,}. Restart training on a fixed snapshot of the data."
                 )
         self.handles = handles
 
     def over(self, placement: Placement) -> SparkShards:
-        """The same rows, read again, as shards for other ranks; labels and scaling stay as they are."""
+        """Reshard the data for another placement, keeping the fitted labels and preprocessing."""
         return self._over(placement, self.info.labels, self.info.preprocess)
 
     def __enter__(self) -> SparkShards:
@@ -115,18 +112,24 @@ def spool(
     labels: LabelMap | None = None,
     preprocess: Preparation | None = None,
 ) -> SparkShards:
-    """Write the rows of df as shards, one for each rank, into the executors' scratch space.
+    """Write a DataFrame as one shard per rank to the executors' scratch space. On failure, no shard is left.
 
-    shards: how many; or which rank reads which part, where some read none. valid_df: validation rows, where
-    `spec` does not split them off. labels, preprocess: of a model to be evaluated or trained further; otherwise they
-    are learnt.
+    Args:
+        df: Training data.
+        spec: Meaning of the columns.
+        shards: Number of shards, or a placement if some ranks read no data.
+        valid_df: Separate validation data.
+        labels: Classes of an existing model. By default they are learned from the data.
+        preprocess: Preprocessing of an existing model. By default it is fitted to the data.
 
-    Errors: DataError for data that cannot be used or read, TrainingError where Spark fails; no shard is left behind.
+    Raises:
+        DataError: If the data is unreadable or invalid.
+        TrainingError: If the Spark job fails for another reason.
     """
     parts = shards if isinstance(shards, int) else len(shards.parts)
     spec.check_spool(parts, valid_df is not None)
     placement = Placement.of(shards) if isinstance(shards, int) else shards
-    began, folder = time.monotonic(), f"sparkdl-{uuid.uuid4().hex}"
+    started, folder = time.monotonic(), f"sparkdl-{uuid.uuid4().hex}"
     kept: KeptHandles | None = None
     use_own_python(df.sparkSession)
     try:
@@ -137,17 +140,17 @@ def spool(
                 (valid_df, aligned(match_model(packing_of(valid_df, packing.further), preprocess), packing), True)
             )
         try:
-            kept = persisted(_written(tables, placement, folder, scan=True))
+            kept = persisted(_plan_write(tables, placement, folder, scan=True))
             handles = kept.collect()
         except SPARK_ERRORS as e:
             if not is_not_plain(e):
                 raise
-            kept = persisted(_written(tables, placement, folder, scan=False))
+            kept = persisted(_plan_write(tables, placement, folder, scan=False))
             handles = kept.collect()
         info = conclude(handles, packing, labels, preprocess, placement)
     except BaseException as e:
         if kept is not None:  # else nothing has been written
-            _clean(kept, folder)
+            _delete_shards(kept, folder)
         if isinstance(e, SPARK_ERRORS):
             raise spooling_error(e) from e
         raise
@@ -155,7 +158,7 @@ def spool(
         info = replace(info, csv=choices.options, detected=choices.detected)
     megabytes = sum(piece.bytes for h in handles for piece in (h.train, h.valid)) / 1e6
     rows = f"{info.train_rows:,} training and {info.valid_rows:,} validation rows"
-    log.info("wrote %s to %d shards (%.1f MB) in %.1f s", rows, parts, megabytes, time.monotonic() - began)
+    log.info("wrote %s to %d shards (%.1f MB) in %.1f s", rows, parts, megabytes, time.monotonic() - started)
 
     def over(ranks: Placement, labels: LabelMap | None, preprocess: Preparation) -> SparkShards:
         return spool(df, spec, ranks, valid_df=valid_df, labels=labels, preprocess=preprocess)
@@ -164,37 +167,37 @@ def spool(
 
 
 def packing_of(df: DataFrame, spec: DataSpec) -> Packing:
-    """The spec resolved against a DataFrame's schema; runs no job."""
+    """Resolve a spec against a DataFrame's schema, without running a job."""
     check_columns(spec.read_columns, df.columns)
     zone = str(df.sparkSession.conf.get("spark.sql.session.timeZone"))
-    return resolve(spec, pa.schema([_arrow_field(df.schema[name], zone) for name in spec.read_columns]))
+    return resolve(spec, pa.schema([_to_arrow_field(df.schema[name], zone) for name in spec.read_columns]))
 
 
-def _arrow_field(field: StructField, zone: str) -> pa.Field:
+def _to_arrow_field(field: StructField, zone: str) -> pa.Field:
     try:
-        found = to_arrow_schema(StructType([field])).field(0)
+        converted = to_arrow_schema(StructType([field])).field(0)
     except PySparkException:
         raise DataError(
-            f"column {field.name!r} has type {field.dataType.simpleString()}, which Spark does not hand to Python. "
+            f"column {field.name!r} has type {field.dataType.simpleString()}, which Spark cannot convert to Arrow. "
             "Cast it to a number or a string."
         ) from None
-    if pa.types.is_timestamp(found.type) and found.type.tz is not None:  # as tasks get it
-        return found.with_type(pa.timestamp("us", zone))
-    return found
+    if pa.types.is_timestamp(converted.type) and converted.type.tz is not None:  # tasks receive the session time zone
+        return converted.with_type(pa.timestamp("us", zone))
+    return converted
 
 
-def _written(
+def _plan_write(
     tables: Sequence[tuple[DataFrame, Packing, bool | None]], placement: Placement, folder: str, scan: bool
 ) -> DataFrame:
-    """The handles of the shards of tables, each with its packing and the split of its rows.
+    """Build the DataFrame that writes the shards and yields their handles.
 
-    scan: whether tasks may read files themselves.
+    Each of `tables` is (data, packing, whether it is validation data). `scan` lets tasks read Parquet files directly.
     """
     packed = []
     for df, packing, valid in tables:
         names = packing.spec.read_columns
-        given, read = (scan and read_by_tasks(df, names)) or read_by_spark(df, names)
-        packed.append(given.mapInArrow(partial(_pack_task, packing, read, placement, valid), BLOCKS))
+        source, read = (scan and read_by_tasks(df, names)) or read_by_spark(df, names)
+        packed.append(source.mapInArrow(partial(_pack_task, packing, read, placement, valid), BLOCKS))
     blocks = repartition_by_id(reduce(DataFrame.unionAll, packed), len(placement.parts), "part")
     return blocks.mapInArrow(partial(_write_task, folder, tables[0][1]), HANDLES)
 
@@ -202,21 +205,21 @@ def _written(
 def _pack_task(
     packing: Packing, read: TableReader, placement: Placement, valid: bool | None, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
-    """First stage: rows -> blocks, several of which travel together where there are many shards."""
+    """Run the first stage: pack rows into blocks, each addressed to one shard."""
     context = TaskContext.get()
     assert context is not None
-    held: list[PackedRows] = []
+    pending: list[PackedRows] = []
     size = 0
     for block in pack_batches(read(batches), packing, placement, context.partitionId(), valid):
-        held.append(block)
+        pending.append(block)
         size += 0 if block.rows is None else block.rows.nbytes
         if size >= FLUSH_BYTES or block.note is not None:
-            yield _blocks_batch(held)
-            held, size = [], 0
+            yield _serialize_blocks(pending)
+            pending, size = [], 0
     freeze_modules()
 
 
-def _blocks_batch(blocks: list[PackedRows]) -> pa.RecordBatch:
+def _serialize_blocks(blocks: list[PackedRows]) -> pa.RecordBatch:
     part, valid, rows, note = zip(*blocks, strict=True)
     return pa.RecordBatch.from_arrays(
         [
@@ -230,7 +233,7 @@ def _blocks_batch(blocks: list[PackedRows]) -> pa.RecordBatch:
 
 
 def _write_task(folder: str, packing: Packing, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    """Second stage: the blocks of one shard -> its files and handle."""
+    """Run the second stage: write the blocks of one shard to disk and yield its handle."""
     context = TaskContext.get()
     assert context is not None
     with PartWriter(context.partitionId(), scratch_folder(folder), packing=packing) as writer:
@@ -246,34 +249,36 @@ def _write_task(folder: str, packing: Packing, batches: Iterator[pa.RecordBatch]
 
 
 def scratch_folder(folder: str) -> str:
-    """This executor's place for the fit's files: the scratch space that Spark itself clears when the executor ends."""
+    """Return the path of `folder` in this executor's scratch space, which Spark clears when the executor exits."""
     spark_dirs = os.environ.get("SPARK_LOCAL_DIRS", "")
     return os.path.join(spark_dirs.split(",")[0] or tempfile.gettempdir(), folder)
 
 
-def _clean(kept: KeptHandles, folder: str, handles: tuple[Handle, ...] = ()) -> None:
-    """Remove the fit's files wherever its tasks ran; a failure is logged, for Spark's own clearing up comes later."""
-    places = {place for handle in handles for place in _places(handle)}
+def _delete_shards(kept: KeptHandles, folder: str, handles: tuple[Handle, ...] = ()) -> None:
+    """Delete the shard files on all executors. Failures are only logged, since Spark cleans up later anyway."""
+    directories = {directory for handle in handles for directory in _list_directories(handle)}
     try:
         try:
-            if places and all(map(os.path.isdir, places)):  # executors on this machine
-                _remove(places)
+            if directories and all(map(os.path.isdir, directories)):  # executors on this machine
+                _remove(directories)
             else:
                 kept.foreach(partial(_remove_here, folder))
         finally:
             kept.forget()
     except Exception as e:
-        log.warning("shards in folders %s remain until their executors end: %s", folder, readable(e))
+        log.warning(
+            "could not delete the shard folders %s; they remain until their executors end: %s", folder, readable(e)
+        )
 
 
 def _remove_here(folder: str, handle: Handle) -> None:
-    _remove({scratch_folder(folder), *_places(handle)})
+    _remove({scratch_folder(folder), *_list_directories(handle)})
 
 
-def _places(handle: Handle) -> set[str]:
+def _list_directories(handle: Handle) -> set[str]:
     return {os.path.dirname(piece.path) for piece in (handle.train, handle.valid) if piece.path}
 
 
-def _remove(places: Iterable[str]) -> None:
-    for place in places:
-        shutil.rmtree(place, ignore_errors=True)
+def _remove(directories: Iterable[str]) -> None:
+    for directory in directories:
+        shutil.rmtree(directory, ignore_errors=True)

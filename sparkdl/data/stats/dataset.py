@@ -1,4 +1,4 @@
-"""What the tasks that read the data learn about it, and its merging: small, and independent of the rows' order."""
+"""Mergeable, order-independent dataset statistics, and the error messages for invalid rows."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ __all__ = ["MAX_LABELS", "Stats", "TrainingRows", "complaint", "describe"]
 
 MAX_LABELS = MAX_CLASSES
 KEEPABLE = {"null", "null element", "NaN", "infinite"}
-MAX_ENTRIES = 100  # of a target whose moments are learnt
-MAX_REASONS = 5  # faults that a message lists
-MAX_SIZES = 1000  # different shapes of samples that are told apart
-MAX_NAMED = 3  # of them, those that a message lists
+MAX_ENTRIES = 100  # wider targets are not standardized
+MAX_REASONS = 5  # problems shown in a message
+MAX_SIZES = 1000  # distinct sample shapes that are counted
+MAX_NAMED = 3  # shapes shown in a message
 
 
 class TrainingRows(NamedTuple):
-    """Rows as packed: x (N, width), a record in one column for a table; y, w and hashes h (N,).
+    """Packed features x (N, width), with targets y, weights w and hashes h, each (N,).
 
-    categories: of a table's columns; None where only their codes are at hand.
+    For tabular data, x has one column of records, and `categories` has the original category values if available.
     """
 
     x: Array
@@ -43,12 +43,19 @@ class TrainingRows(NamedTuple):
 
 
 class Stats:
-    """Counts of rows read and dropped, faults, shapes of (features, target), labels, moments of features.
+    """Statistics that a task collects while packing rows.
 
-    `labels` counts the training rows of each label that weigh something; it is None where there are more than
-    MAX_LABELS labels. `sizes` counts samples by shape where none is declared. `weighed`: training rows with a
-    weight above 0. `table` tells of columns that are features each by itself, `target` holds the moments of
-    values to predict.
+    Attributes:
+        rows: Number of rows read.
+        dropped: Number of invalid rows.
+        weighed: Number of training rows with positive weight.
+        found: Problems by column and reason.
+        sizes: Row counts by sample shape, if no shape was declared.
+        shapes: The (feature shape, target shape) pairs seen.
+        labels: Number of positive-weight training rows per label, or None beyond MAX_LABELS labels.
+        moments: Moments of array features.
+        table: Statistics of tabular features.
+        target: Moments of regression targets.
     """
 
     def __init__(self) -> None:
@@ -62,16 +69,16 @@ class Stats:
         self.target: Moments | None = None
 
     def add_findings(self, findings: Findings) -> None:
-        """Count the rows of one batch and their faults."""
+        """Count the rows and problems of one batch."""
         self.rows += len(findings.bad)
         self.dropped += int(findings.bad.sum())
         merge_found(self.found, findings.found)
         self._merge_sizes(findings.sizes)
 
     def learn(self, packing: Packing, rows: TrainingRows, train: Array, times: int = 1) -> None:
-        """Add what the training rows, `train` (N,) bool, teach; of the others no more than which labels there are.
+        """Add the rows selected by the mask `train` (N,), or remove them if `times` is -1.
 
-        times: -1 takes rows away that were added before.
+        Validation rows contribute only their distinct labels.
         """
         spec, (x, y, w, h, categories) = packing.spec, rows
         counted = train if w is None else train & (w > 0)
@@ -80,19 +87,19 @@ class Stats:
             assert packing.label is not None
             self._add_labels(y.cast(pa.bool_()) if packing.label.kind == "bool" else y, counted, times)
         elif spec.standardize_target and spec.target_mean is None:
-            values = _values(y)
+            values = _unpack_targets(y)
             if values.shape[1] <= MAX_ENTRIES:
                 self.target = self.target or Moments(values.shape[1])
                 self.target.add(values[counted], times=times)
         if packing.features.kind == "table":
-            self._learn_table(packing, TrainingRows(x[:, 0], y, w, h, categories), counted, times)
+            self._add_tabular(packing, TrainingRows(x[:, 0], y, w, h, categories), counted, times)
         if spec.standardize:
             weights = None if w is None else w[train]
-            taught = numeric(packing.features, x[train])
-            self.moments = self.moments or Moments(taught.shape[1])
-            self.moments.add(taught, weights, times)
+            train_features = numeric(packing.features, x[train])
+            self.moments = self.moments or Moments(train_features.shape[1])
+            self.moments.add(train_features, weights, times)
 
-    def _learn_table(self, packing: Packing, rows: TrainingRows, counted: Array, times: int) -> None:
+    def _add_tabular(self, packing: Packing, rows: TrainingRows, counted: Array, times: int) -> None:
         columns, (x, _, _, h, categories) = packing.features.table, rows
         if not counted.all():
             x, h = x[counted], h[counted]
@@ -101,14 +108,14 @@ class Stats:
         self.table.add(columns, x.view(record_type(columns)), categories, h, times)
 
     def _add_labels(self, y: pa.Array, counted: Array, times: int) -> None:
-        """Note the distinct labels of a batch y (N,), and how many of the `counted` rows (N,) bool have them."""
+        """Record all distinct labels in y (N,), and count them in the rows selected by `counted`."""
         rows = dict.fromkeys(y.unique().to_pylist(), 0)
         labels, counts = y.filter(pa.array(counted)).value_counts().flatten()
-        found = dict(zip(labels.to_pylist(), (times * counts.to_numpy()).tolist(), strict=True))
-        self._merge_labels(rows | found)
+        counted_rows = dict(zip(labels.to_pylist(), (times * counts.to_numpy()).tolist(), strict=True))
+        self._merge_labels(rows | counted_rows)
 
     def merge(self, other: Stats) -> None:
-        """Add the other's rows, in place."""
+        """Add the statistics of `other`, in place."""
         self.rows += other.rows
         self.dropped += other.dropped
         self.weighed += other.weighed
@@ -173,8 +180,8 @@ class Stats:
             self.labels = None
 
 
-def _values(y: pa.Array) -> Array:
-    """Targets as packed -> (N, entries) float64."""
+def _unpack_targets(y: pa.Array) -> Array:
+    """Unpack regression targets as a float64 matrix (N, targets)."""
     if not pa.types.is_fixed_size_binary(y.type):
         return np.asarray(y.to_numpy())[:, None]
     width = y.type.byte_width
@@ -182,28 +189,28 @@ def _values(y: pa.Array) -> Array:
 
 
 def complaint(stats: Stats, packing: Packing) -> str | None:
-    """What to tell the user of faults that `handle_invalid` does not forgive; None where there are none."""
+    """Build the error message for invalid rows that `handle_invalid` does not allow, or return None."""
     for column in dict.fromkeys(column for column, _ in stats.sizes):
-        sizes = {shape: found for (name, shape), found in stats.sizes.items() if name == column}
+        sizes = {shape: example for (name, shape), example in stats.sizes.items() if name == column}
         if len(sizes) > 1:
-            return f"{_uneven(column, sizes)} {_alike_remedy(packing, column)}"
-    bad = {key: finding for key, finding in stats.found.items() if not _forgiven(*key, packing)}
-    return f"{describe(bad, stats)} {_remedy(bad, stats.rows, packing)}" if bad else None
+            return f"{_describe_shapes(column, sizes)} {_advise_on_shapes(packing, column)}"
+    bad = {key: finding for key, finding in stats.found.items() if not _is_allowed(*key, packing)}
+    return f"{describe(bad, stats)} {_advise_on_rows(bad, stats.rows, packing)}" if bad else None
 
 
 def describe(found: Found, stats: Stats) -> str:
-    """Counts by column and reason, and the first example."""
-    faults = sorted(found.items(), key=lambda item: -item[1].rows)
-    listed = "; ".join(f"column {column!r}: {reason} in {f.rows:,}" for (column, reason), f in faults[:MAX_REASONS])
-    more = f"; and {len(faults) - MAX_REASONS} more" if len(faults) > MAX_REASONS else ""
+    """Summarize invalid rows: counts by column and reason, and the first example."""
+    problems = sorted(found.items(), key=lambda item: -item[1].rows)
+    listed = "; ".join(f"column {column!r}: {reason} in {f.rows:,}" for (column, reason), f in problems[:MAX_REASONS])
+    more = f"; and {len(problems) - MAX_REASONS} more" if len(problems) > MAX_REASONS else ""
     (column, _), first = min(found.items(), key=lambda item: (item[1].place, item[1].row))
     example = f"partition {first.place}, row {first.row}, column {column!r}: {first.text}"
-    verdict = f"{stats.dropped:,} of {stats.rows:,} rows cannot be used" if stats.dropped else "no row is left out"
-    return f"{verdict} ({listed}{more}). The first: {example}."
+    summary = f"{stats.dropped:,} of {stats.rows:,} rows cannot be used" if stats.dropped else "all rows are kept"
+    return f"{summary} ({listed}{more}). First example: {example}."
 
 
-def _uneven(column: str, sizes: dict[Shape, Finding]) -> str:
-    """Samples of several shapes: that of the most first, then the odd ones, each with its first row."""
+def _describe_shapes(column: str, sizes: dict[Shape, Finding]) -> str:
+    """Describe a column whose samples differ in shape, starting with the most common shape."""
     (usual, most), *odd = sorted(sizes.items(), key=lambda item: (-item[1].rows, item[0]))
     flat = len(usual) == 1
     named = ", ".join(
@@ -216,7 +223,7 @@ def _uneven(column: str, sizes: dict[Shape, Finding]) -> str:
     return f"column {column!r}: {most.rows:,} samples have {size}, but {named}{more}."
 
 
-def _forgiven(column: str, reason: str, packing: Packing) -> bool:
+def _is_allowed(column: str, reason: str, packing: Packing) -> bool:
     policy, features = packing.spec.handle_invalid, packing.features
     if policy == "skip":
         return True
@@ -225,39 +232,36 @@ def _forgiven(column: str, reason: str, packing: Packing) -> bool:
     return policy == "keep" and features.keep and column in features.columns and reason in KEEPABLE
 
 
-def _alike_remedy(packing: Packing, column: str) -> str:
-    """What to do where samples have different shapes."""
+def _advise_on_shapes(packing: Packing, column: str) -> str:
+    """Return advice for a column whose samples differ in shape."""
     if column not in packing.features.columns:
         return "Make the targets equal in length."
     if packing.features.kind != "image":
-        return (
-            "Make them equal in length, or say with data.shape which length is right: data.handle_invalid = "
-            '"skip" then leaves out the others.'
-        )
+        return 'Make them equal in length, or set data.shape and drop the others with data.handle_invalid = "skip".'
     if packing.features.declared:
         return (
-            'Bring all images to data.shape with data.resize = "crop" or "stretch", or leave the others out with '
+            'Resize images to data.shape with data.resize = "crop" or "stretch", or drop the others with '
             'data.handle_invalid = "skip".'
         )
     return (
-        "Make the images alike, or say with data.shape which size is right: data.resize = "
-        '"crop" or "stretch" then brings all to it, and data.channels alone makes grey and coloured ones alike.'
+        'Set data.shape, and data.resize = "crop" or "stretch". If only the number of channels differs, set '
+        "data.channels."
     )
 
 
-def _remedy(bad: Found, rows: int, packing: Packing) -> str:
+def _advise_on_rows(bad: Found, rows: int, packing: Packing) -> str:
     features = packing.features
-    for (column, reason), found in bad.items():
-        if found.rows == rows > 1 and reason != "wrong size":
-            return f"That is every row: check how column {column!r} was made, or name another one."
+    for (column, reason), finding in bad.items():
+        if finding.rows == rows > 1 and reason != "wrong size":
+            return f"Every row is affected: check the source of column {column!r}, or use another column."
     if any(reason == "wrong size" for _, reason in bad):
-        return _alike_remedy(packing, features.name)
+        return _advise_on_shapes(packing, features.name)
     if (features.name, "wrong length") in bad:
-        return 'Correct data.shape or the data, or leave such rows out with data.handle_invalid = "skip".'
+        return 'Correct data.shape or the data, or drop such rows with data.handle_invalid = "skip".'
     if packing.spec.label is None:
-        return "Mend the data, or take model.tolerant() (--skip-invalid), which predicts nothing for such rows."
+        return "Fix the data, or use model.tolerant() (--skip-invalid) to get null predictions for such rows."
     if packing.spec.handle_invalid != "keep":
-        return 'Mend the data, or leave such rows out with data.handle_invalid = "skip".'
+        return 'Fix the data, or drop such rows with data.handle_invalid = "skip".'
     if not features.declared and (features.name, "null") in bad:
-        return "Say with data.shape how many elements a sample has: a null then becomes as many NaN."
-    return 'data.handle_invalid = "keep" forgives only nulls, NaN and infinities among numeric features.'
+        return "Set data.shape, so that a null sample can be filled with NaN."
+    return 'data.handle_invalid = "keep" allows only nulls, NaN and infinities among numeric features.'

@@ -1,4 +1,4 @@
-"""From what the tasks have found in the rows to what is known of the data of a fit, or to what is wrong with them."""
+"""The driver's last ingest step: merge the task statistics, validate them and fit the preprocessing."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ __all__ = ["conclude"]
 
 log = logging.getLogger(__name__)
 
-MOST_CLASSES = 100  # numbers that pass for classes without a word
-SKEW = 1.5  # times its share that a shard may hold without a warning
-CHANCE = 6.0  # standard deviations by which hashing alone may fill a shard unevenly
+MAX_NUMERIC_CLASSES = 100  # more numeric labels than this suggest a regression target
+SKEW_FACTOR = 1.5  # warn if a shard exceeds its expected size by this factor
+SKEW_SIGMAS = 6.0  # and by this many standard deviations
 
 
 def conclude(
@@ -38,10 +38,17 @@ def conclude(
     preprocess: Preparation | None,
     placement: Placement | None = None,
 ) -> DataInfo:
-    """Judge what the tasks have found: the data of a fit, or a DataError.
+    """Merge the statistics of all shards into a DataInfo.
 
-    handles: of all shards, in order. placement: who reads them, where not every rank does. labels,
-    preprocess: those of a model that is to be evaluated or trained further.
+    Args:
+        handles: All shard handles, in rank order.
+        packing: How the rows were packed.
+        labels: Classes of an existing model, or None to learn them.
+        preprocess: Preprocessing of an existing model, or None to fit it.
+        placement: Assignment of rows to ranks. Defaults to equal shares.
+
+    Raises:
+        DataError: If rows are invalid, or no training row remains.
     """
     stats = Stats()
     for handle in handles:
@@ -54,23 +61,23 @@ def conclude(
         raise DataError(f"all {sum(valid):,} rows are validation rows; none are left to train on. Check the split.")
     if not stats.weighed:
         raise DataError(
-            f"all {sum(train):,} rows have weight 0 in column {spec.weight!r}, so that none of them counts. Check how "
-            "the column was made, or leave out data.weight."
+            f"all {sum(train):,} rows have weight 0 in column {spec.weight!r}. Correct the weights, or remove "
+            "data.weight."
         )
     if not sum(valid) and (spec.valid_fraction or spec.valid_column):
         log.warning("none of the %s rows is a validation row", f"{sum(train):,}")
-    if preprocess is None:  # an evaluation is one pass, and has no key
+    if preprocess is None:  # skew matters little for the single pass of an evaluation
         placement = placement or Placement.of(len(handles))
         _warn_of_skew([t + v for t, v in zip(train, valid, strict=True)], spec, placement.largest_share)
     if preprocess is None and spec.standardize:
         assert stats.moments is not None
         preprocess = Preprocess.fit(spec.dtype, spec.scale, stats.moments, shape)
     if preprocess is None and spec.mean is not None and spec.std is not None:
-        preprocess = _normalised(spec, spec.mean, spec.std, shape)
+        preprocess = _normalize_channels(spec, spec.mean, spec.std, shape)
     if packing.features.kind == "table":
-        preprocess = _encoder(packing, stats, preprocess)
+        preprocess = _fit_encoder(packing, stats, preprocess)
         shape = preprocess.shape
-    labels = _labels(stats, spec, labels) if spec.target == "classes" else None
+    labels = _fit_labels(stats, spec, labels) if spec.target == "classes" else None
     return DataInfo(
         spec,
         shape,
@@ -79,15 +86,15 @@ def conclude(
         valid,
         preprocess or Preprocess(spec.dtype, spec.scale),
         labels,
-        "-".join(f"{sum(checksums) % 2**64:016x}" for checksums in _checksums(handles)),
-        _spread(spec, stats),
-        None if labels is None else _class_counts(stats, labels),
+        "-".join(f"{sum(checksums) % 2**64:016x}" for checksums in _list_checksums(handles)),
+        _fit_target_scale(spec, stats),
+        None if labels is None else _count_classes(stats, labels),
         refused,
     )
 
 
-def _spread(spec: DataSpec, stats: Stats) -> TargetScale | None:
-    """Means and deviations of the values to predict."""
+def _fit_target_scale(spec: DataSpec, stats: Stats) -> TargetScale | None:
+    """Return the means and standard deviations of the regression targets, if they are standardized."""
     if spec.target_mean is not None and spec.target_std is not None:
         return spec.target_mean, spec.target_std
     if stats.target is None:
@@ -96,99 +103,100 @@ def _spread(spec: DataSpec, stats: Stats) -> TargetScale | None:
     return tuple(mean.tolist()), tuple(np.where(std > 0, std, 1.0).tolist())
 
 
-def _encoder(packing: Packing, stats: Stats, known: Any) -> TableEncoder:
-    """What the training rows teach about the columns, on top of what is known."""
+def _fit_encoder(packing: Packing, stats: Stats, known: Preparation | None) -> TableEncoder:
+    """Fit a tabular encoder, or reuse or extend the `known` encoder of an existing model."""
     columns = packing.features.table
     if isinstance(known, TableEncoder) and not known.grows:
         return known
     if isinstance(known, Preprocess):
         raise DataError(
-            "the weights to start from were trained on arrays of numbers, but the features are columns of a table, "
-            "each prepared by itself. Take the settings that the weights were trained with, or start without them."
+            "the initial model was trained on arrays of numbers, but these features are tabular. Use the data "
+            "settings of that model, or train from scratch."
         )
     assert stats.table is not None
     encoder = TableEncoder.fit(columns, stats.table, known)
     for line in encoder.describe():
         log.info("%s", line)
-    for doubt in doubts(columns, stats.table, (*packing.spec.columns, *packing.spec.text)):
-        log.warning("%s", doubt)
+    for message in doubts(columns, stats.table, (*packing.spec.columns, *packing.spec.text)):
+        log.warning("%s", message)
     return encoder
 
 
-def _checksums(handles: Sequence[Handle]) -> tuple[list[int], list[int]]:
-    """Of the training and of the validation rows of each shard."""
+def _list_checksums(handles: Sequence[Handle]) -> tuple[list[int], list[int]]:
+    """Return the training checksums and the validation checksums of all shards."""
     return [handle.train.checksum for handle in handles], [handle.valid.checksum for handle in handles]
 
 
-def _normalised(spec: DataSpec, mean: tuple[float, ...], std: tuple[float, ...], shape: Shape) -> Preprocess:
-    """Means and deviations of channels, which are known beforehand."""
+def _normalize_channels(spec: DataSpec, mean: tuple[float, ...], std: tuple[float, ...], shape: Shape) -> Preprocess:
+    """Create the preprocessing for known per-channel means and standard deviations."""
     if shape[-1:] != (len(mean),):
         raise DataError(
-            f"data.mean has {len(mean)} entries, not one for each channel of samples {shape}, the last axis. Give "
-            f"{shape[-1]}."
+            f"data.mean must have one value per channel, {shape[-1]} for samples of shape {shape}; got {len(mean)}."
         )
     return Preprocess(spec.dtype, spec.scale, np.array(mean, np.float64), np.array(std, np.float64))
 
 
 def _check_rows(stats: Stats, packing: Packing) -> str:
-    """What is wrong with rows that were forgiven, in words. Errors: DataError where any were not, or none is left."""
+    """Return a summary of the tolerated invalid rows. Raise DataError for other invalid rows, or if none is left."""
     text = complaint(stats, packing)
     if text is not None:
         raise DataError(text)
     if not stats.rows:
         raise DataError("the data have no rows. Check the path, the filter and the dates.")
-    found = describe(stats.found, stats) if stats.found else ""
-    if found:
-        log.warning('data.handle_invalid = "%s": %s', packing.spec.handle_invalid, found)
+    summary = describe(stats.found, stats) if stats.found else ""
+    if summary:
+        log.warning('data.handle_invalid = "%s": %s', packing.spec.handle_invalid, summary)
     if stats.dropped == stats.rows:
-        raise DataError(f"no usable row is left: {found}")
-    return found
+        raise DataError(f"no usable row is left: {summary}")
+    return summary
 
 
-def _labels(stats: Stats, spec: DataSpec, labels: LabelMap | None) -> LabelMap:
+def _fit_labels(stats: Stats, spec: DataSpec, labels: LabelMap | None) -> LabelMap:
     if stats.labels is None:
         raise DataError(
             f"column {spec.label!r} has more than {MAX_LABELS:,} distinct labels. For a regression "
-            'take a loss of values, such as "mse".'
+            'use a loss such as "mse".'
         )
     if labels is None:
-        _doubt_classes(spec, list(stats.labels))
-        for slip in slips(stats.labels):
-            log.warning("column %r: %s", spec.label, slip)
+        _check_class_labels(spec, list(stats.labels))
+        for typo in slips(stats.labels):
+            log.warning("column %r: %s", spec.label, typo)
         return LabelMap.fit(stats.labels)
     return labels.taking(stats.labels)
 
 
-def _doubt_classes(spec: DataSpec, labels: Sequence[Any]) -> None:
-    """Refuse, or doubt, classes that look like values to predict. Errors: DataError."""
-    if len(labels) <= MOST_CLASSES or not isinstance(labels[0], int | float):
+def _check_class_labels(spec: DataSpec, labels: Sequence[Any]) -> None:
+    """Warn if numeric class labels look like regression targets, or raise DataError if they are fractional."""
+    if len(labels) <= MAX_NUMERIC_CLASSES or not isinstance(labels[0], int | float):
         return
-    remedy = 'To predict values choose a loss for them, such as "mse".'
+    remedy = 'For regression, use a loss such as "mse".'
     if any(isinstance(label, float) and not label.is_integer() for label in labels):
         raise DataError(
             f"column {spec.label!r} has {len(labels):,} different values, with fractions, and each would be a class. "
-            f"{remedy} For classes turn them into text."
+            f"{remedy} For classification, convert the labels to strings."
         )
-    log.warning("column %r has %s different numbers, each a class. %s", spec.label, f"{len(labels):,}", remedy)
+    log.warning(
+        "column %r has %s different numbers, each treated as a class. %s", spec.label, f"{len(labels):,}", remedy
+    )
 
 
-def _class_counts(stats: Stats, labels: LabelMap) -> tuple[int, ...]:
-    """Rows by class, in the order of the classes."""
+def _count_classes(stats: Stats, labels: LabelMap) -> tuple[int, ...]:
+    """Return the number of training rows per class, in class order."""
     assert stats.labels is not None
-    found, rows = np.array(list(stats.labels)), np.array(list(stats.labels.values()))
-    return tuple(np.bincount(labels.encode(found), rows, len(labels.classes)).astype(int).tolist())
+    values, rows = np.array(list(stats.labels)), np.array(list(stats.labels.values()))
+    return tuple(np.bincount(labels.encode(values), rows, len(labels.classes)).astype(int).tolist())
 
 
 def _warn_of_skew(rows: Sequence[int], spec: DataSpec, largest_share: float) -> None:
     share = sum(rows) * largest_share
-    part, most = max(enumerate(rows), key=lambda item: item[1])
-    if most > SKEW * share and most > share + CHANCE * math.sqrt(share):
+    part, largest = max(enumerate(rows), key=lambda item: item[1])
+    if largest > SKEW_FACTOR * share and largest > share + SKEW_SIGMAS * math.sqrt(share):
         log.warning(
-            "shard %d holds %s of %s rows, its share is %s: many rows %s, and such rows stay together. %s",
+            "shard %d holds %s of %s rows instead of about %s, because many rows %s and go to the same shard. %s",
             part,
-            f"{most:,}",
+            f"{largest:,}",
             f"{sum(rows):,}",
             f"{share:,.0f}",
             "have the same key" if spec.key else "are identical",
-            "Choose a finer data.key." if spec.key else "Name in data.key a column that tells them apart.",
+            "Choose a finer data.key." if spec.key else "Set data.key to a column with unique values.",
         )

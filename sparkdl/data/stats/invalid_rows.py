@@ -1,4 +1,4 @@
-"""What is wrong with rows: counted by column and reason, each with its first example."""
+"""Counts of invalid rows by column and reason, each with its first example."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ EXCERPT = 80  # characters of a value that a message shows
 
 
 class Finding(NamedTuple):
-    """`rows` rows have this fault; the first is row `row` of partition `place`, and `text` describes it."""
+    """A problem that affects `rows` rows. Its first example, `text`, is in row `row` of partition `place`."""
 
     rows: int
     place: int
@@ -29,20 +29,22 @@ Key = TypeVar("Key")
 
 
 class Findings:
-    """Collects the faults of one batch, whose first row is row `start` of partition `place`.
+    """Collects the invalid rows of a batch that begins at row `start` of partition `place`.
 
-    `bad` (N,) bool marks the rows that cannot be used. `sizes` counts samples by their shape, where none is declared:
-    which of several is the right one, all rows together must tell.
+    Attributes:
+        bad: Mask (N,) of the unusable rows.
+        found: Problems by column and reason.
+        sizes: Row counts by sample shape. If no shape was declared, only the whole dataset shows which is right.
     """
 
     def __init__(self, rows: int, place: int = 0, start: int = 0) -> None:
         self.bad = np.zeros(rows, bool)
         self.found: Found = {}
         self.sizes: Sizes = {}
-        self._place, self._start = place, start
+        self._partition, self._start = place, start
 
     def add(self, column: str, reason: str, rows: Array, text: object, keep: bool = False) -> None:
-        """Rows (indices, ascending, no doubles) have a fault; text describes the first. `keep` lets them pass."""
+        """Record a problem in `rows` (sorted, distinct indices), with an example `text`. `keep` leaves them usable."""
         if len(rows) == 0:
             return
         if not keep:
@@ -50,21 +52,21 @@ class Findings:
         text = text.item() if isinstance(text, np.generic) else text
         excerpt = text if isinstance(text, str) else repr(text)
         excerpt = excerpt if len(excerpt) <= EXCERPT else excerpt[: EXCERPT - 3] + "..."
-        finding = Finding(len(rows), self._place, self._start + int(rows[0]), excerpt)
+        finding = Finding(len(rows), self._partition, self._start + int(rows[0]), excerpt)
         merge_found(self.found, {(column, reason): finding})
 
     def measure(self, column: str, lengths: Array, rows: Array) -> None:
-        """Samples of these rows (indices, ascending) have so many elements."""
+        """Count the sample `lengths` of the given rows (sorted indices)."""
         for length, first, count in zip(*np.unique(lengths, return_index=True, return_counts=True), strict=True):
             self.add_size(column, (int(length),), int(rows[first]), int(count))
 
     def add_size(self, column: str, shape: tuple[int, ...], row: int, count: int = 1) -> None:
-        """`count` samples, the first in `row`, have this shape."""
-        merge_found(self.sizes, {(column, shape): Finding(count, self._place, self._start + row, "")})
+        """Record that `count` samples have this shape, the first of them in `row`."""
+        merge_found(self.sizes, {(column, shape): Finding(count, self._partition, self._start + row, "")})
 
 
 def merge_found(into: dict[Key, Finding], other: Mapping[Key, Finding]) -> None:
-    """Add the counts of other and keep the first examples, in place."""
+    """Add the problem counts of `other` to `into`, in place, keeping the earliest examples."""
     for key, new in other.items():
         old = into.get(key)
         if old is not None:

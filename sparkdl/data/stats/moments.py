@@ -1,4 +1,4 @@
-"""Mean and deviation of features from exact sums: the same bits whatever the order and grouping of the rows."""
+"""Means and standard deviations from exact sums, bitwise identical for any order and grouping of the rows."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ __all__ = ["ExactSum", "Moments"]
 
 DIGIT = 30  # bits of one digit; int64 then holds the sum of 2^33 of them
 CHUNK = 1 << 16  # elements handled at once: stays in a core's cache
-FLOAT_BITS = 53  # of whole numbers that float64 holds exactly
-SPLITTER = 2.0**27 + 1  # Veltkamp's: halves a float64's 53 bits
+FLOAT_BITS = 53  # significand bits of float64
+SPLITTER = 2.0**27 + 1  # Veltkamp's constant, which splits a float64 significand in half
 
 
 class ExactSum:
-    """Sums of float64 columns without rounding: v = sum_k q_k 2^(DIGIT k) with integers q_k, and each q_k adds up."""
+    """Exact column sums of float64 values. Each value is split as sum_k q_k * 2**(DIGIT * k), with integer q_k."""
 
     def __init__(self) -> None:
         self.digits: dict[int, Array] = {}  # k -> (D,) int64
 
     def add(self, v: Array) -> None:
         """Add the rows of v (N, D) float64, which is overwritten. v must be finite."""
-        spare = FLOAT_BITS - len(v).bit_length()  # of q: float64 then holds sums of as many rows
+        spare = FLOAT_BITS - len(v).bit_length()  # bits left for q if its column sums must stay exact
         while (top := max(v.max(initial=0.0), -v.min(initial=0.0))) > 0.0:
             k = -((spare - int(np.frexp(top)[1])) // DIGIT)  # the smallest with |v| < 2^(DIGIT k + spare)
             q = np.rint(_shift(v, -DIGIT * k))
@@ -42,11 +42,11 @@ class ExactSum:
             self._add_digit(k, digit)
 
     def add_whole(self, v: Array) -> None:
-        """Add a row of whole numbers v (D,) int64."""
+        """Add one row of integers, int64 of shape (D,)."""
         self._add_digit(0, v)
 
     def total(self, columns: int) -> list[Fraction]:
-        """The exact sums, one for each of `columns` columns."""
+        """Return the exact sum of each column."""
         total = [Fraction(0)] * columns
         for k, digit in self.digits.items():
             unit = Fraction(2) ** (DIGIT * k)
@@ -67,24 +67,23 @@ class ExactSum:
 
 
 class Moments:
-    """Weight, sum and sum of squares of each of D features over rows that arrive in any order; NaN is left out."""
+    """Accumulates the weight, sum and sum of squares of D features exactly, ignoring non-finite values."""
 
     def __init__(self, columns: int) -> None:
         self.columns = columns
         self.weight, self.sum, self.square = ExactSum(), ExactSum(), ExactSum()
 
     def add(self, x: Array, w: Array | None = None, times: int = 1) -> None:
-        """Add the rows of x (N, D), of any numeric dtype, with weights w (N,) >= 0; None counts each row once.
+        """Add the rows of x (N, D) with optional weights w (N,), or remove them if `times` is -1.
 
-        times: -1 takes rows away that were added before.
-
-        Errors: DataError for values whose squares leave the range of float64.
+        Raises:
+            DataError: If a squared value overflows float64.
         """
         if times < 0:
             w = -(np.ones(len(x)) if w is None else w)
         rows = max(1, CHUNK // max(1, x.shape[1]))
-        for at in range(0, len(x), rows):
-            v = x[at : at + rows].astype(np.float64)
+        for start in range(0, len(x), rows):
+            v = x[start : start + rows].astype(np.float64)
             finite = np.isfinite(v)
             v[~finite] = 0.0
             square = _square(v)
@@ -92,18 +91,20 @@ class Moments:
                 self.weight.add_whole(_column_sums(finite))
                 self._add([v], square)
             else:
-                share = np.where(finite, w[at : at + rows, None], 0.0)
-                self._add(_product(share, v), [part for term in square for part in _product(share, term)])
+                share = np.where(finite, w[start : start + rows, None], 0.0)
+                self._add(
+                    _multiply_exactly(share, v), [part for term in square for part in _multiply_exactly(share, term)]
+                )
                 self.weight.add(share)
 
     def merge(self, other: Moments) -> None:
-        """Add the other's rows, in place."""
+        """Add the sums of `other`, in place."""
         self.weight.merge(other.weight)
         self.sum.merge(other.sum)
         self.square.merge(other.square)
 
     def mean_std(self) -> tuple[Array, Array]:
-        """Weighted mean (D,) and population deviation (D,), float64: rounded once, from exact sums.
+        """Return the weighted mean (D,) and population standard deviation (D,), rounded once from exact sums.
 
         m = sum w x / sum w and sqrt(sum w x^2 / sum w - m^2); both are 0 where a feature has no weight.
         """
@@ -133,24 +134,21 @@ class Moments:
 
 
 def _column_sums(whole: Array) -> Array:
-    """Sums (D,) int64 of whole numbers (N, D), exact as long as float64 holds them.
-
-    As a product, which takes a fifth of the time of `sum(axis=0)` where rows are short.
-    """
+    """Sum the columns of an integer-valued matrix. For narrow rows, a matrix product is 5x faster than `sum`."""
     sums: Array = np.ones(len(whole)) @ whole.astype(np.float64, copy=False)
     return sums.astype(np.int64)
 
 
 def _shift(v: Array, bits: int) -> Array:
-    """v * 2^bits, exactly."""
+    """Compute v * 2**bits exactly."""
     return v * 2.0**bits if abs(bits) < 1000 else np.ldexp(v, bits)  # ldexp is several times slower
 
 
-def _product(a: Array, b: Array) -> tuple[Array, Array]:
-    """a * b exactly as the sum of two float64 arrays (Dekker 1971)."""
+def _multiply_exactly(a: Array, b: Array) -> tuple[Array, Array]:
+    """Compute a * b exactly, as the sum of two float64 arrays (Dekker 1971)."""
     with np.errstate(over="ignore", invalid="ignore"):
-        a1, a2 = _halves(a)
-        b1, b2 = (a1, a2) if b is a else _halves(b)
+        a1, a2 = _split_significand(a)
+        b1, b2 = (a1, a2) if b is a else _split_significand(b)
         product = a * b
         rest = ((a1 * b1 - product) + (a1 * b2 + a2 * b1)) + a2 * b2
     if not np.isfinite(rest).all():
@@ -160,13 +158,13 @@ def _product(a: Array, b: Array) -> tuple[Array, Array]:
 
 
 def _square(v: Array) -> tuple[Array, ...]:
-    """v * v exactly, as a sum; float64 holds the squares of numbers that float32 holds."""
+    """Compute v * v exactly, as a sum of arrays. One term suffices if the values fit in float32."""
     with np.errstate(over="ignore"):
-        return (v * v,) if (v.astype(np.float32) == v).all() else _product(v, v)
+        return (v * v,) if (v.astype(np.float32) == v).all() else _multiply_exactly(v, v)
 
 
-def _halves(v: Array) -> tuple[Array, Array]:
-    """v as the sum of two numbers of 26 bits."""
+def _split_significand(v: Array) -> tuple[Array, Array]:
+    """Split each value into the sum of two floats with 26-bit significands."""
     high = v * SPLITTER
     high -= high - v
     return high, v - high

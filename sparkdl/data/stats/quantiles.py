@@ -1,7 +1,6 @@
-"""Quantiles of many columns from one pass: exact for some ten thousand rows, beyond that from a sample.
+"""One-pass quantiles: exact up to at least 10,000 rows, and estimated from a sample beyond that.
 
-The sample are the rows with the smallest hashes. Which they are depends on the rows alone, not on how they were spread
-over tasks, so that the same data give the same quantiles.
+The sample consists of the rows with the smallest hashes, so it does not depend on how the data was partitioned.
 """
 
 from __future__ import annotations
@@ -16,55 +15,55 @@ from sparkdl._typing import Array
 
 __all__ = ["Sample", "knots_of", "ranks_at"]
 
-LEAST, MOST, BYTES = 10_000, 100_000, 16 << 20  # rows of a sample, and about what it may take
+MIN_ROWS, MAX_ROWS, TARGET_BYTES = 10_000, 100_000, 16 << 20  # bounds on the sample size
 
 
 class Sample:
-    """Up to `rows` rows x (n, D) float64, those with the smallest hashes h (n,)."""
+    """A mergeable row sample that keeps the rows with the smallest hashes (a bottom-k sketch)."""
 
     def __init__(self, columns: int) -> None:
-        self.rows = int(np.clip(BYTES // (8 * max(columns, 1)), LEAST, MOST))
+        self.rows = int(np.clip(TARGET_BYTES // (8 * max(columns, 1)), MIN_ROWS, MAX_ROWS))
         self._h, self._x = [np.empty(0, np.uint64)], [np.empty((0, columns))]
-        self._held = 0
+        self._buffered_rows = 0
         self._limit: np.uint64 | None = None  # only smaller hashes count
 
     def add(self, h: Array, x: Array) -> None:
-        """Add rows, in place."""
+        """Offer rows x (N, D) with hashes h (N,) to the sample."""
         if self._limit is not None:
-            fine = h < self._limit
-            h, x = h[fine], x[fine]
+            kept = h < self._limit
+            h, x = h[kept], x[kept]
         self._h.append(h)
         self._x.append(x)
-        self._held += len(h)
-        if self._held > 2 * self.rows:
+        self._buffered_rows += len(h)
+        if self._buffered_rows > 2 * self.rows:
             self._sort()
 
     @property
     def h(self) -> Array:
-        """The hashes, ascending."""
+        """Hashes of the sampled rows, ascending."""
         self._sort()
         return self._h[0]
 
     @property
     def x(self) -> Array:
-        """The rows in that order."""
+        """The sampled rows (n, D), in hash order."""
         self._sort()
         return self._x[0]
 
     def _sort(self) -> None:
-        """Leave the rows with the smallest hashes, in order."""
+        """Sort the buffered rows by hash and truncate them to the sample size."""
         if len(self._h) > 1:
             h, x = np.concatenate(self._h), np.concatenate(self._x)
             order = np.argsort(h, kind="stable")[: self.rows]
-            self._h, self._x, self._held = [h[order]], [x[order]], len(order)
+            self._h, self._x, self._buffered_rows = [h[order]], [x[order]], len(order)
             self._limit = self._h[0][-1] if len(order) == self.rows else None
 
     def merge(self, other: Sample) -> None:
-        """Add the other's rows, in place."""
+        """Add the rows of another sample, in place."""
         self.add(other.h, other.x)
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values; arrays as bytes in base 64, in float32 where that holds all numbers."""
+        """Return a JSON-serializable dict. Arrays are Base64-encoded, as float32 if that is lossless."""
         x = np.ascontiguousarray(self.x)
         with np.errstate(over="ignore"):
             small = x.astype(np.float32)
@@ -78,7 +77,7 @@ class Sample:
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> Sample:
-        """What `to_json` gave."""
+        """Rebuild a sample from the output of `to_json`."""
         new = cls(data["columns"])
         h = np.frombuffer(base64.b64decode(data["h"]), np.uint64)
         x = np.frombuffer(base64.b64decode(data["x"]), data["type"]).astype(np.float64)
@@ -87,9 +86,10 @@ class Sample:
 
 
 def knots_of(x: Array, bins: int) -> Array:
-    """Ascending edges of at most `bins` bins over the values x (N,): each distinct value if there are few enough.
+    """Compute the ascending edges of at most `bins` quantile bins for x (N,).
 
-    Otherwise quantiles in which a very frequent value weighs no more than a bin, so that others keep bins of their own.
+    If there are few distinct values, each is an edge. A frequent value counts as at most one bin, so that other values
+    still get their own bins.
     """
     values, counts = np.unique(x, return_counts=True)
     if len(values) == 0:
@@ -105,13 +105,13 @@ def knots_of(x: Array, bins: int) -> Array:
 
 
 def ranks_at(knots: Array, x: Array) -> Array:
-    """The ranks of the knots (K,) among the values x (N,), in units in which the ranks of x have mean 0, deviation 1.
+    """Compute the rank of each bin edge among x (N,), scaled so that the ranks of x have mean 0 and variance 1.
 
-    The rank of a number is the share of values below it, and half of those that equal it.
+    Ties get their average rank.
     """
     x = np.sort(x)
     if not len(x):
         return np.zeros(len(knots))
     ranks = (np.searchsorted(x, knots, "left") + np.searchsorted(x, knots, "right")) / (2 * len(x))
-    found = np.interp(x, knots, ranks)
-    return np.asarray((ranks - found.mean()) / (found.std() or 1.0))
+    row_ranks = np.interp(x, knots, ranks)
+    return np.asarray((ranks - row_ranks.mean()) / (row_ranks.std() or 1.0))

@@ -1,7 +1,4 @@
-"""What a column of a table is to a network: its kind, and how its values are prepared.
-
-`infer` chooses a kind by the column's type where the user has said nothing.
-"""
+"""Column kinds, which describe how a tabular column is encoded for a network."""
 
 from __future__ import annotations
 
@@ -44,7 +41,7 @@ TIME_PARTS = ("minute", "hour", "weekday", "monthday", "yearday", "month")
 
 @dataclass(frozen=True)
 class Kind:
-    """Base of the kinds of columns; each is a frozen dataclass of its own settings."""
+    """Base class of the column kinds: Number, Category, Categories, Sequence and Time."""
 
     def __post_init__(self) -> None:
         check_fields(self)
@@ -54,14 +51,15 @@ class Kind:
 
 @dataclass(frozen=True)
 class Number(Kind):
-    """A number.
+    """A numeric feature.
 
-    missing: what stands in for a null, of the training rows: "median", "mean", or "zero".
-    scale: "standard" subtracts the mean and divides by the deviation; "quantile" takes the share of training rows
-      below the value, brought to mean 0 and deviation 1, which outliers do not disturb; "none" leaves it as it is.
-      "bins" gives [position, value]: where the value lies among `bins` quantiles, as bin + fraction, with -1 for a
-      null, and the value scaled by "standard"; networks for tables learn a vector for each bin.
-    decimal: what stands before the fraction where numbers come as text. With "," dots part thousands: 1.234,5.
+    Args:
+        missing: Imputation for missing values: the training "median" or "mean", or "zero".
+        scale: "standard" standardizes the value. "quantile" standardizes its rank among the training rows, which is
+            robust to outliers. "none" keeps it. "bins" gives [position, standardized value], where position is the
+            quantile bin plus a fraction, or -1 if missing; tabular networks learn an embedding per bin.
+        bins: Number of quantile bins.
+        decimal: Decimal mark of numbers given as strings. With ",", dots separate thousands, as in 1.234,5.
     """
 
     missing: Literal["median", "mean", "zero"] = "median"
@@ -72,12 +70,15 @@ class Number(Kind):
 
 @dataclass(frozen=True)
 class Category(Kind):
-    """One of several values: strings, whole numbers or booleans, of which each gets an index.
+    """A categorical feature of strings, integers or booleans.
 
-    Values are numbered by how often the training rows have them. Index 0 stands for a missing value, 1 for one that is
-    not in the vocabulary. min_count leaves out rarer values; size bounds their number (0: no bound). hash: no
-    vocabulary is learnt, and so many indices are shared by all values. dim: entries of the vector that an index gets in
-    networks for tables; 0 chooses.
+    Index 0 means missing and 1 means unseen. Known values follow in order of training frequency.
+
+    Args:
+        min_count: Values that occur less often are treated as unseen.
+        size: Maximum vocabulary size. 0 means no limit.
+        hash: If positive, hash the values into this many buckets instead of learning a vocabulary.
+        dim: Embedding dimension. 0 lets the network choose.
     """
 
     min_count: int = field(default=1, metadata=COUNT)
@@ -88,17 +89,24 @@ class Category(Kind):
 
 @dataclass(frozen=True)
 class Categories(Category):
-    """A list of categories of uneven length, such as a basket: the first `length` of them, then zeros."""
+    """A variable-length list of categories, such as a shopping basket. Also takes the arguments of `Category`.
+
+    Args:
+        length: Number of leading elements to keep. Shorter lists are padded with index 0. Required.
+    """
 
     length: int = field(default=0, metadata=NATURAL)
 
 
 @dataclass(frozen=True)
 class Sequence(Kind):
-    """A list of numbers in time, of uneven length: the last `length` of them.
+    """A variable-length numeric time series.
 
-    Each step is [value, 1], standardised over all steps; steps that are missing, or before the first, are [0, 0], which
-    recurrent and attention layers with mask_value = 0 skip.
+    Each step is encoded as [standardized value, 1]. Missing steps and left padding are [0, 0], which recurrent and
+    attention layers skip with `mask_value=0`.
+
+    Args:
+        length: Number of most recent steps to keep. Required.
     """
 
     length: int = field(default=0, metadata=NATURAL)
@@ -106,10 +114,12 @@ class Sequence(Kind):
 
 @dataclass(frozen=True)
 class Time(Kind):
-    """A date or a time. Each part becomes (sin, cos) of its place in its round: hour 23 lies beside hour 0.
+    """A date or timestamp. Each cyclical part is encoded as (sin, cos), so that hour 23 is close to hour 0.
 
-    zone: whose clock counts for points in time; if empty, that of the first training data, which stays with the model.
-    Times without a zone are what the clock shows.
+    Args:
+        parts: Any of "minute", "hour", "weekday", "monthday", "yearday" and "month".
+        zone: Time zone to convert to, in any form that Spark accepts. Defaults to the zone of the training data, and is
+            saved with the model. Naive timestamps are used as they are.
     """
 
     parts: tuple[str, ...] = ("hour", "weekday", "yearday")
@@ -120,11 +130,11 @@ class Time(Kind):
         object.__setattr__(self, "parts", tuple(self.parts))
         unknown = [part for part in self.parts if part not in TIME_PARTS]
         if unknown or not self.parts:
-            raise InvalidValueError(f"Time(parts={self.parts!r}): parts are some of {', '.join(TIME_PARTS)}.")
+            raise InvalidValueError(f"Time(parts={self.parts!r}): parts must be among {', '.join(TIME_PARTS)}.")
         object.__setattr__(self, "zone", self.zone and normalize_zone(self.zone))
 
 
-# What a configuration may name.
+# Kind names in configuration files and saved models.
 KINDS: dict[str, type[Kind]] = {
     "number": Number,
     "category": Category,
@@ -135,33 +145,33 @@ KINDS: dict[str, type[Kind]] = {
 
 
 def kind_to_json(kind: Kind) -> dict[str, Any]:
-    """Plain values."""
+    """Return a column kind as a JSON-serializable dict."""
     name = next(name for name, cls in KINDS.items() if cls is type(kind))
     return {"kind": name, **{key: list(v) if isinstance(v, tuple) else v for key, v in vars(kind).items()}}
 
 
 def kind_from_json(data: Mapping[str, Any]) -> Kind:
-    """What `kind_to_json` gave."""
+    """Rebuild a column kind from the output of `kind_to_json`."""
     return KINDS[data["kind"]](**{key: value for key, value in data.items() if key != "kind"})
 
 
 def kind_of_column(name: str, given: Any) -> Kind:
-    """The kind that is given as an object, by its name, or as a table as in a configuration. Errors: ConfigError."""
+    """Convert an entry of `DataSpec.columns` (a Kind, a kind name or a dict) to a Kind, or raise ConfigError."""
     if isinstance(given, Kind):
         return given
-    table = {"kind": given} if isinstance(given, str) else given
-    if not isinstance(table, Mapping) or table.get("kind") not in KINDS:
-        raise ConfigError(f"data.columns takes {name!r} as one of {', '.join(KINDS)}; got {given!r}.")
+    arguments = {"kind": given} if isinstance(given, str) else given
+    if not isinstance(arguments, Mapping) or arguments.get("kind") not in KINDS:
+        raise ConfigError(f"data.columns: the kind of {name!r} must be one of {', '.join(KINDS)}; got {given!r}.")
     try:
-        return kind_from_json(table)
+        return kind_from_json(arguments)
     except (TypeError, ValueError) as e:
         raise ConfigError(f"data.columns, {name!r}: {e}") from e
 
 
 def alike(a: Kind, b: Kind) -> bool:
-    """Whether both prepare values in the same way. The bounds of a vocabulary count only while it is learnt.
+    """Return whether two column kinds encode values identically.
 
-    A time zone that is left open in `a` is that of `b`.
+    Vocabulary bounds are ignored, because they only matter during fitting. An empty time zone in `a` matches any.
     """
     if isinstance(a, Time) and isinstance(b, Time):
         a = replace(a, zone=a.zone or b.zone)
@@ -171,7 +181,7 @@ def alike(a: Kind, b: Kind) -> bool:
 
 
 def infer(name: str, kind: pa.DataType) -> Kind:
-    """The kind of a column about which nothing was said. Errors: DataError for a type that needs a word."""
+    """Infer a column's kind from its Arrow type. Raises DataError for lists and unsupported types."""
     if is_number(kind):
         return Number()
     if is_text(kind):
@@ -184,14 +194,14 @@ def infer(name: str, kind: pa.DataType) -> Kind:
         element = kind.value_type
         if is_list(element):
             raise DataError(
-                f"column {name!r} holds lists of lists ({kind}), of which no feature is made. Flatten them."
+                f"column {name!r} holds lists of lists ({kind}), which tabular models do not support. Flatten them."
             )
-        what = "sequence" if is_number(element) and not is_whole(element) else "categories"
+        suggested = "sequence" if is_number(element) and not is_whole(element) else "categories"
         raise DataError(
-            f"column {name!r} holds lists ({kind}): say how long they may be and what they are, as in "
-            f'[data.columns] {name} = {{ kind = "{what}", length = 50 }}; longer ones are cut.'
+            f"column {name!r} holds lists ({kind}), so data.columns must give its kind and maximum length, for "
+            f'example kind="{suggested}" and length=50. Longer lists are truncated.'
         )
     raise DataError(
-        f"column {name!r} has type {kind}, of which no feature is made. Leave it out of data.features, or turn it into "
-        "numbers, strings, dates or lists first."
+        f"column {name!r} has type {kind}, which is not supported as a feature. Remove it from data.features, or "
+        "convert it to numbers, strings, dates or lists."
     )

@@ -1,4 +1,4 @@
-"""From records as stored to samples as a network takes them, by what the training rows have taught. Part of a model."""
+"""The fitted encoder that converts packed tabular records to network inputs. It is saved with the model."""
 
 from __future__ import annotations
 
@@ -38,10 +38,11 @@ VOCABULARY_BYTES = MAX_VOCABULARY_BYTES
 
 @dataclass(frozen=True, eq=False)
 class TableEncoder:
-    """Records (N,) -> x (N, width) float64 of `shape`, an `Inputs`: one part for each column, in their order.
+    """Encodes packed tabular records (N,) as a float64 matrix (N, width), with one named input per column.
 
-    Indices are exact in float64; networks convert the parts that are numbers. grows: whether vocabularies take in the
-    new values of further training rows.
+    Args:
+        features: The fitted encoder of each column.
+        grows: Add new categories to the vocabularies when fine-tuning.
     """
 
     features: tuple[Feature, ...]
@@ -49,21 +50,26 @@ class TableEncoder:
 
     @classmethod
     def fit(cls, columns: Sequence[TableColumn], stats: TableStats, known: TableEncoder | None = None) -> TableEncoder:
-        """Learn from what was found in the training rows.
+        """Fit the scaling and vocabularies.
 
-        With `known`, of a model that is trained further, scaling stays as it was and vocabularies grow at their ends.
-        Errors: DataError for a column whose values are of another type than then.
+        Args:
+            columns: The feature columns.
+            stats: Statistics of the training rows.
+            known: Encoder of a model that is being fine-tuned. Its scaling is kept and its vocabularies are extended.
+
+        Raises:
+            DataError: If a column's type has changed, or the vocabularies exceed the size limit.
         """
         if known is not None:
             check_sources(known.columns, columns, "the model was trained on")
         mean, std = stats.moments.mean_std()
         number, features = 0, list[Feature]()
         for i, column in enumerate(columns):
-            before = None if known is None else known.features[i]
+            previous = None if known is None else known.features[i]
             if isinstance(column.kind, Category):
-                features.append(CategoryFeature(column, _vocabulary(column, stats, before)))
-            elif before is not None:
-                features.append(before)
+                features.append(CategoryFeature(column, _fit_vocabulary(column, stats, previous)))
+            elif previous is not None:
+                features.append(previous)
             elif isinstance(column.kind, Number):
                 features.append(NumberFeature.fit(column, mean[number], std[number], stats.sample.x[:, number]))
             elif isinstance(column.kind, Steps):
@@ -77,73 +83,77 @@ class TableEncoder:
 
     @property
     def columns(self) -> tuple[TableColumn, ...]:
-        """The columns of the table."""
+        """The feature columns, in input order."""
         return tuple(feature.column for feature in self.features)
 
     @property
     def kinds(self) -> dict[str, Kind]:
-        """What each column was taken as."""
+        """The kind of each column, by name."""
         return {column.name: column.kind for column in self.columns}
 
     @property
     def shape(self) -> Inputs:
-        """Of a sample."""
+        """Shape and named inputs of one encoded sample."""
         return Inputs(feature.part for feature in self.features)
 
     def __call__(self, x: Array) -> Array:
-        """Records (N,), as raw bytes too, -> (N, width)."""
-        x = x.view(self._record)
+        """Encode records (N,), structured or as raw bytes, as a matrix (N, width)."""
+        x = x.view(self._record_dtype)
         return np.concatenate([f.encode(x[f"f{i}"]) for i, f in enumerate(self.features)], axis=1)
 
     def continued(self, spec: DataSpec) -> dict[str, Kind]:
-        """The kinds of the columns for a further training by `spec`, which may bound vocabularies otherwise.
+        """Return the column kinds for fine-tuning.
 
-        Errors: ConfigError where it names other columns, or takes one as something else.
+        Args:
+            spec: Spec of the new training run. It may change only the vocabulary bounds.
+
+        Raises:
+            ConfigError: If `spec` has other features or encodes a column differently.
         """
         if spec.features != tuple(self.kinds):
             raise ConfigError(
-                f"data.features names {', '.join(spec.features)}; the weights to start from were trained on "
+                f"data.features names {', '.join(spec.features)}, but the initial model was trained on "
                 f"{', '.join(self.kinds)}. Name the same columns in the same order."
             )
         for name, kind in spec.columns.items():
             old = self.kinds[name]
             if not alike(kind, old):
                 raise ConfigError(
-                    f"data.columns takes {name!r} as {kind}; the weights to start from took it as {old}. How a column "
-                    "is prepared stays with the weights: leave it out of data.columns."
+                    f"data.columns declares {name!r} as {kind}, but the initial model uses {old}. Fine-tuning cannot "
+                    "change a column's encoding, so remove it from data.columns."
                 )
         bounds = {name: kind for name, kind in spec.columns.items() if isinstance(kind, Category)}
         return {**self.kinds, **bounds}
 
     @cached_property
-    def _record(self) -> np.dtype[np.void]:
+    def _record_dtype(self) -> np.dtype[np.void]:
         return record_type(self.columns)
 
     def describe(self) -> Iterator[str]:
-        """A line for each column: what it was taken as."""
+        """Yield one line per column that summarizes its encoding."""
         for feature in self.features:
             yield f"{feature.column.name}: {feature.describe()}"
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values."""
+        """Return a JSON-serializable dict."""
         return {"table": [feature_to_json(feature) for feature in self.features]}
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> TableEncoder:
-        """What `to_json` gave."""
+        """Rebuild an encoder from the output of `to_json`."""
         return cls(tuple(map(feature_from_json, data["table"])))
 
 
 def _check_size(features: Sequence[Feature]) -> None:
-    """Refuse vocabularies that the description of a model could not hold. Errors: DataError."""
+    """Raise DataError if the vocabularies are too large to be saved with a model."""
     known = {f.column.name: f.vocabulary for f in features if isinstance(f, CategoryFeature)}
     sizes = {name: vocabulary.values.nbytes for name, vocabulary in known.items() if vocabulary is not None}
     if sum(sizes.values()) > VOCABULARY_BYTES:
         largest = max(sizes, key=sizes.__getitem__)
         raise DataError(
-            f"the different values of all categories take {sum(sizes.values()) / 1e6:,.0f} MB, and a model holds "
-            f"{VOCABULARY_BYTES / 1e6:,.0f} MB of them. Most are those of column {largest!r}: leave rare ones out by "
-            "min_count or size in data.columns, or set hash there."
+            f"the category vocabularies take {sum(sizes.values()) / 1e6:,.0f} MB, but the limit is "
+            f"{VOCABULARY_BYTES / 1e6:,.0f} MB. The largest belongs to column {largest!r}: set min_count, size or hash "
+            "for it in data.columns."
         )
 
 
@@ -167,9 +177,9 @@ def match_model(packing: Packing, preprocess: Preparation | None) -> Packing:
     return replace(packing, features=replace(packing.features, table=table))
 
 
-def _vocabulary(column: TableColumn, stats: TableStats, before: Feature | None) -> Vocabulary | None:
+def _fit_vocabulary(column: TableColumn, stats: TableStats, previous: Feature | None) -> Vocabulary | None:
     kind = cast(Category, column.kind)
     if kind.hash:
         return None
-    known = before.vocabulary if isinstance(before, CategoryFeature) else None
+    known = previous.vocabulary if isinstance(previous, CategoryFeature) else None
     return Vocabulary.fit(stats.values(column.name), kind.min_count, kind.size, known)

@@ -1,4 +1,4 @@
-"""Columns of vectors or arrays whose entries are the columns of a table, each with a name and a kind of its own."""
+"""Expansion of vector and array columns into one tabular feature per element."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ __all__ = ["as_columns"]
 
 
 def as_columns(batch: pa.RecordBatch, spec: DataSpec, found: Findings) -> pa.RecordBatch:
-    """The features of a batch, with the entries of `spec.entries` as columns of numbers.
+    """Expand the vector columns in `spec.entries` into numeric columns.
 
-    They are null where the vector is. Vectors of another length are faults, which go to `found`.
+    A null vector gives missing values. Vectors of the wrong length are added to `found`.
     """
     if not spec.entries:
         return batch
@@ -25,10 +25,10 @@ def as_columns(batch: pa.RecordBatch, spec: DataSpec, found: Findings) -> pa.Rec
     for name, entries in spec.entries.items():
         kind = plain(batch.schema.field(name).type)
         field = Field((name,), "vector" if is_vector(kind) else "list", "float64", (len(entries),), keep=True)
-        faults = Findings(batch.num_rows)
-        x, _ = matrix(field, batch, faults)
-        for (_, reason), fault in faults.found.items():
-            if reason not in ("null", "null element", "NaN", "infinite"):  # which a table takes as gaps, or judges
-                found.add(name, reason, np.flatnonzero(faults.bad), fault.text)
+        problems = Findings(batch.num_rows)
+        x, _ = matrix(field, batch, problems)
+        for (_, reason), problem in problems.found.items():
+            if reason not in ("null", "null element", "NaN", "infinite"):  # these are handled per column later
+                found.add(name, reason, np.flatnonzero(problems.bad), problem.text)
         columns |= {entry: pa.array(column) for entry, column in zip(entries, x.T, strict=True)}
     return pa.record_batch({name: columns[name] if name in columns else batch.column(name) for name in spec.features})

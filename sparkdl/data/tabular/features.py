@@ -1,4 +1,4 @@
-"""A column of a table as numbers for a network, by its kind and by what the training rows have taught."""
+"""Fitted encoders for single tabular columns."""
 
 from __future__ import annotations
 
@@ -29,40 +29,47 @@ __all__ = [
     "feature_to_json",
 ]
 
-MAX_DEVIATIONS = 10.0  # from the mean, that a value among bins counts
+MAX_DEVIATIONS = 10.0  # binned values are clipped to this many standard deviations
 MINUTE = 60_000_000  # microseconds
 ROUNDS = {"minute": 60.0, "hour": 24.0, "weekday": 7.0, "monthday": 31.0, "yearday": 365.25, "month": 12.0}
 
 
 @dataclass(frozen=True, eq=False)
 class Feature(ABC):
-    """One column of a table, and what was learnt of it."""
+    """The fitted encoder of one tabular column."""
 
     column: TableColumn
 
     @property
     @abstractmethod
     def part(self) -> Input:
-        """What it is to the network."""
+        """The network input that this column produces."""
 
     @abstractmethod
     def encode(self, stored: Array) -> Array:
-        """Stored values (N, ...) -> (N, width) float64."""
+        """Encode stored values (N, ...) as float64 (N, width)."""
 
     @abstractmethod
     def describe(self) -> str:
-        """What it was taken as, in a few words."""
+        """Summarize the encoding for the log."""
 
     def learnt(self) -> dict[str, Any]:
-        """Plain values."""
+        """Return the fitted state as a JSON-serializable dict."""
         return {}
 
 
 @dataclass(frozen=True, eq=False)
 class NumberFeature(Feature):
-    """fill: what stands for a null; low, high: the training rows' range; knots: edges of bins.
+    """Imputes and scales a numeric column.
 
-    ranks: of a number at each knot among the training rows, brought to their mean 0 and deviation 1.
+    Attributes:
+        mean: Training mean.
+        std: Training standard deviation, or 1 for a constant column.
+        fill: Replacement for missing values.
+        low: Smallest sampled training value.
+        high: Largest sampled training value.
+        knots: Bin edges.
+        ranks: Standardized rank of each bin edge, for quantile scaling.
     """
 
     mean: float
@@ -95,7 +102,7 @@ class NumberFeature(Feature):
         null, scale = np.isnan(x), cast(Number, self.column.kind).scale
         if scale == "bins":
             z = ((x - self.mean) / self.std).clip(*self.range)
-            return np.stack([np.where(null, -1.0, self._position(x)), np.where(null, 0.0, z)], axis=1)
+            return np.stack([np.where(null, -1.0, self._locate_in_bins(x)), np.where(null, 0.0, z)], axis=1)
         x = np.where(null, self.fill, x)
         if scale == "standard":
             x = (x - self.mean) / self.std
@@ -104,7 +111,7 @@ class NumberFeature(Feature):
         return x[:, None]
 
     def describe(self) -> str:
-        return f"number, mean {self.mean:.4g}, deviation {self.std:.4g}"
+        return f"number, mean {self.mean:.4g}, standard deviation {self.std:.4g}"
 
     def learnt(self) -> dict[str, Any]:
         plain = {name: getattr(self, name) for name in ("mean", "std", "fill", "low", "high")}
@@ -112,14 +119,14 @@ class NumberFeature(Feature):
 
     @property
     def range(self) -> tuple[float, float]:
-        """The smallest and the largest standardised value that there is among bins."""
-        return self._deviations(self.low), self._deviations(self.high)
+        """The bounds to which a binned feature's standardized value is clipped."""
+        return self._standardize_bound(self.low), self._standardize_bound(self.high)
 
-    def _deviations(self, x: float) -> float:
+    def _standardize_bound(self, x: float) -> float:
         return min(max((x - self.mean) / self.std, -MAX_DEVIATIONS), MAX_DEVIATIONS)
 
-    def _position(self, x: Array) -> Array:
-        """Bin + fraction, from 0 to the number of bins."""
+    def _locate_in_bins(self, x: Array) -> Array:
+        """Return each value's bin index plus its fractional position within the bin."""
         knots = self.knots
         with np.errstate(invalid="ignore"):
             at = (np.searchsorted(knots, x, side="right") - 1).clip(0, len(knots) - 2)
@@ -128,7 +135,7 @@ class NumberFeature(Feature):
 
 @dataclass(frozen=True, eq=False)
 class CategoryFeature(Feature):
-    """One index, or a list of them."""
+    """Maps a category, or a list of categories, to embedding indices."""
 
     vocabulary: Vocabulary | None  # None: hashed
 
@@ -147,10 +154,10 @@ class CategoryFeature(Feature):
         return index.reshape(len(stored), -1).astype(np.float64)
 
     def describe(self) -> str:
-        what = "list of categories" if isinstance(self.column.kind, Categories) else "category"
+        noun = "list of categories" if isinstance(self.column.kind, Categories) else "category"
         if self.vocabulary is None:
-            return f"{what}, hashed to {cast(Category, self.column.kind).hash:,} indices"
-        return f"{what}, {len(self.vocabulary.values):,} values"
+            return f"{noun}, hashed to {cast(Category, self.column.kind).hash:,} indices"
+        return f"{noun}, {len(self.vocabulary.values):,} values"
 
     def learnt(self) -> dict[str, Any]:
         return {"vocabulary": None if self.vocabulary is None else self.vocabulary.to_json()}
@@ -158,7 +165,7 @@ class CategoryFeature(Feature):
 
 @dataclass(frozen=True, eq=False)
 class StepsFeature(Feature):
-    """A sequence: [standardised value, 1] for each step, [0, 0] where there is none."""
+    """Encodes each step of a sequence as [standardized value, 1], or [0, 0] if it is missing."""
 
     mean: float
     std: float
@@ -168,9 +175,9 @@ class StepsFeature(Feature):
         return Input(self.column.name, (cast(Steps, self.column.kind).length, 2))
 
     def encode(self, stored: Array) -> Array:
-        there = ~np.isnan(stored)
-        z = np.where(there, (stored - self.mean) / self.std, 0.0)
-        return np.stack([z, there], axis=2).reshape(len(stored), -1)
+        present = ~np.isnan(stored)
+        z = np.where(present, (stored - self.mean) / self.std, 0.0)
+        return np.stack([z, present], axis=2).reshape(len(stored), -1)
 
     def describe(self) -> str:
         return f"sequence of up to {cast(Steps, self.column.kind).length} numbers, mean {self.mean:.4g}"
@@ -181,7 +188,7 @@ class StepsFeature(Feature):
 
 @dataclass(frozen=True, eq=False)
 class TimeFeature(Feature):
-    """(sin, cos) for each part of a time; zeros where there is none."""
+    """Encodes each cyclical part of a time as (sin, cos), or zeros if the time is missing."""
 
     @property
     def part(self) -> Input:
@@ -189,8 +196,8 @@ class TimeFeature(Feature):
 
     def encode(self, stored: Array) -> Array:
         null = stored == NO_TIME
-        when = np.where(null, 0, stored).astype("datetime64[us]")
-        turns = [_place(when, part) / ROUNDS[part] for part in cast(Time, self.column.kind).parts]
+        times = np.where(null, 0, stored).astype("datetime64[us]")
+        turns = [_locate_in_cycle(times, part) / ROUNDS[part] for part in cast(Time, self.column.kind).parts]
         angles = 2 * np.pi * np.stack(turns, axis=1)
         x = np.stack([np.sin(angles), np.cos(angles)], axis=2).reshape(len(stored), -1)
         return np.where(null[:, None], 0.0, x)
@@ -199,10 +206,10 @@ class TimeFeature(Feature):
         return f"time, by {', '.join(cast(Time, self.column.kind).parts)}"
 
 
-def _place(when: Array, part: str) -> Array:
-    """Where times stand in a round of `part`, from its beginning, in the units of ROUNDS."""
-    day = when.astype("datetime64[D]")
-    minutes = (when - day).astype(np.int64) / MINUTE
+def _locate_in_cycle(times: Array, part: str) -> Array:
+    """Return the position of each time within the cycle `part`, such as hours since midnight for "hour"."""
+    day = times.astype("datetime64[D]")
+    minutes = (times - day).astype(np.int64) / MINUTE
     if part == "minute":
         return np.asarray(minutes % 60)
     if part == "hour":
@@ -218,31 +225,31 @@ def _place(when: Array, part: str) -> Array:
 
 
 def feature_to_json(feature: Feature) -> dict[str, Any]:
-    """Plain values."""
+    """Return a column's fitted encoder as a JSON-serializable dict."""
     column = feature.column
-    described = {"name": column.name, "source": column.source}
-    return described | {"kind": kind_to_json(column.kind), "learnt": feature.learnt()}
+    identity = {"name": column.name, "source": column.source}
+    return identity | {"kind": kind_to_json(column.kind), "learnt": feature.learnt()}
 
 
 def feature_from_json(data: Mapping[str, Any]) -> Feature:
-    """What `feature_to_json` gave."""
-    kind, learnt = kind_from_json(data["kind"]), data["learnt"]
+    """Rebuild a column's fitted encoder from the output of `feature_to_json`."""
+    kind, state = kind_from_json(data["kind"]), data["learnt"]
     if not isinstance(data["name"], str) or data["source"] not in get_args(ColumnSource):
-        raise InvalidValueError(f"no column is called {data['name']!r} and read as {data['source']!r}")
+        raise InvalidValueError(f"a stored column has an invalid name or type: {data['name']!r}, {data['source']!r}")
     column = TableColumn(data["name"], kind, data["source"])
     if isinstance(kind, Number):
-        knots = np.array(learnt["knots"], np.float64)
-        if kind.scale == "quantile":  # models were written without ranks, which rose evenly from knot to knot
+        knots = np.array(state["knots"], np.float64)
+        if kind.scale == "quantile":  # older models store no ranks; theirs were evenly spaced
             even = (np.linspace(0, 1, len(knots)) - 0.5) * np.sqrt(12.0)
-            ranks = np.array(learnt.get("ranks", even), np.float64)
+            ranks = np.array(state.get("ranks", even), np.float64)
         else:
             ranks = np.empty(0)
-        if not (np.diff(knots) >= 0).all():  # nor with a NaN among them
-            raise InvalidValueError(f"the knots of {column.name!r} do not rise")
+        if not (np.diff(knots) >= 0).all():  # also catches NaN
+            raise InvalidValueError(f"the stored bin edges (knots) of column {column.name!r} must be ascending")
         if kind.scale == "quantile" and not (len(ranks) == len(knots) and np.isfinite(ranks).all()):
-            raise InvalidValueError(f"the ranks of {column.name!r} do not fit its knots")
-        return NumberFeature(column, **{**learnt, "knots": knots, "ranks": ranks})
+            raise InvalidValueError(f"column {column.name!r} must store one finite rank per bin edge")
+        return NumberFeature(column, **{**state, "knots": knots, "ranks": ranks})
     if isinstance(kind, Category):
-        words = learnt["vocabulary"]
-        return CategoryFeature(column, None if words is None else Vocabulary.from_json(words))
-    return StepsFeature(column, **learnt) if isinstance(kind, Steps) else TimeFeature(column)
+        vocabulary = state["vocabulary"]
+        return CategoryFeature(column, None if vocabulary is None else Vocabulary.from_json(vocabulary))
+    return StepsFeature(column, **state) if isinstance(kind, Steps) else TimeFeature(column)

@@ -1,4 +1,4 @@
-"""What is learnt of a table's training rows in the one pass over them, and merged over tasks."""
+"""Mergeable statistics of tabular training rows, from which the encoder is fitted."""
 
 from __future__ import annotations
 
@@ -21,10 +21,16 @@ __all__ = ["TableStats"]
 
 
 class TableStats:
-    """Of J number columns moments and a sample, of each sequence the moments of its steps, of categories the counts.
+    """Per-column statistics of tabular training rows.
 
-    missing: rows without a value, by column; rows: training rows that weigh something. codes: further counts of
-    categories, by the codes of values that `counts` names.
+    Attributes:
+        rows: Number of training rows with positive weight.
+        moments: Moments of the numeric columns.
+        sample: Row sample of the numeric columns, for quantiles.
+        steps: Moments of each sequence column.
+        counts: Value counts of each categorical column.
+        codes: Corrections to `counts` by hash code, for duplicate rows that moved between training and validation.
+        missing: Number of missing values in each column.
     """
 
     def __init__(self, numbers: int = 0) -> None:
@@ -37,7 +43,7 @@ class TableStats:
 
     @classmethod
     def of(cls, columns: Sequence[TableColumn]) -> TableStats:
-        """Nothing yet, for these columns."""
+        """Create empty statistics for the given columns."""
         return cls(sum(isinstance(column.kind, Number) for column in columns))
 
     def add(
@@ -48,48 +54,51 @@ class TableStats:
         h: Array,
         times: int = 1,
     ) -> None:
-        """Add records x (N,) with their categories, if at hand, and their hashes h (N,); times: -1 takes them away."""
+        """Add records x (N,) with row hashes h (N,), or remove them if `times` is -1.
+
+        Without `categories`, categorical values are counted by their hash codes.
+        """
         self.rows += times * len(x)
         numbers = [x[f"f{i}"] for i, column in enumerate(columns) if isinstance(column.kind, Number)]
         table = np.stack(numbers, axis=1) if numbers else np.empty((len(x), 0))
         self.moments.add(table, times=times)
         if times > 0:
-            self.sample.add(h, table)  # what is taken away has equals that stay
+            self.sample.add(h, table)  # a removed row has duplicates that remain
         for i, column in enumerate(columns):
             if isinstance(column.kind, Category):
-                values, which = _by_code(x[f"f{i}"]) if categories is None else categories[column.name]
-                gaps = which < 0
+                values, which = _encode_codes(x[f"f{i}"]) if categories is None else categories[column.name]
+                is_missing = which < 0
                 if not column.kind.hash:
                     rows = np.bincount((which + 1).ravel(), minlength=len(values) + 1)[1:]
                     counts = self.codes if categories is None else self.counts
                     counts.setdefault(column.name, Counts()).add(values, times * rows)
             else:
                 stored = x[f"f{i}"]
-                gaps = stored == NO_TIME if isinstance(column.kind, Time) else np.isnan(stored)
+                is_missing = stored == NO_TIME if isinstance(column.kind, Time) else np.isnan(stored)
             if isinstance(column.kind, Steps):
                 self.steps.setdefault(column.name, Moments(1)).add(stored.reshape(-1, 1), times=times)
-            empty = gaps.all(axis=1) if gaps.ndim > 1 else gaps
+            empty = is_missing.all(axis=1) if is_missing.ndim > 1 else is_missing
             self.missing[column.name] = self.missing.get(column.name, 0) + times * int(np.count_nonzero(empty))
 
     def values(self, name: str) -> pa.Table:
-        """(value, count) of a column of categories, the most frequent first."""
+        """Return the (value, count) table of a categorical column, most frequent first."""
         return self.counts[name].table(self.codes.get(name))
 
     def merge(self, other: TableStats) -> None:
-        """Add the other's rows, in place."""
+        """Add the statistics of `other`, in place."""
         self.rows += other.rows
         self.moments.merge(other.moments)
         self.sample.merge(other.sample)
         for name, moments in other.steps.items():
             self.steps.setdefault(name, Moments(1)).merge(moments)
-        for mine, found in ((self.counts, other.counts), (self.codes, other.codes)):
-            for name, counts in found.items():
+        for mine, theirs in ((self.counts, other.counts), (self.codes, other.codes)):
+            for name, counts in theirs.items():
                 mine.setdefault(name, Counts()).merge(counts)
         for name, rows in other.missing.items():
             self.missing[name] = self.missing.get(name, 0) + rows
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values."""
+        """Return a JSON-serializable dict."""
         return {
             "rows": self.rows,
             "moments": self.moments.to_json(),
@@ -102,7 +111,7 @@ class TableStats:
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> TableStats:
-        """What `to_json` gave."""
+        """Rebuild the statistics from the output of `to_json`."""
         new = cls()
         new.rows, new.missing = data["rows"], dict(data["missing"])
         new.moments, new.sample = Moments.from_json(data["moments"]), Sample.from_json(data["sample"])
@@ -113,8 +122,8 @@ class TableStats:
         return new
 
 
-def _by_code(stored: Array) -> Coded:
-    """Categories as a record has them: their codes, as int64, in the place of values."""
+def _encode_codes(stored: Array) -> Coded:
+    """Dictionary-encode stored category codes, using the codes (as int64) in place of the original values."""
     codes, which = np.unique(stored, return_inverse=True)
-    none = int(len(codes) > 0 and codes[0] == 0)
-    return Coded(pa.array(codes[none:].view(np.int64)), which.reshape(stored.shape) - none)
+    has_missing = int(len(codes) > 0 and codes[0] == 0)
+    return Coded(pa.array(codes[has_missing:].view(np.int64)), which.reshape(stored.shape) - has_missing)

@@ -1,7 +1,7 @@
-"""Values of a category: counted over the training rows, then numbered. An index once given stays.
+"""Counting and indexing of category values. An assigned index never changes.
 
-Rows carry a 64-bit code in place of a value: whole numbers by a bijection, text by a hash, so that neither a task nor a
-worker needs the vocabulary to pack rows.
+Packed rows store a 64-bit code for each value (a bijection for integers, a hash for strings), so rows can be packed
+before the vocabulary is known. Saved models with hashed columns depend on these codes.
 """
 
 from __future__ import annotations
@@ -23,43 +23,43 @@ from sparkdl.errors import InvalidTypeError
 
 __all__ = ["FIRST", "MAX_VALUES", "MISSING", "UNSEEN", "Counts", "Vocabulary", "codes_of"]
 
-MISSING, UNSEEN, FIRST = 0, 1, 2  # indices: of no value, of one that is not in the vocabulary, of the first that is
+MISSING, UNSEEN, FIRST = 0, 1, 2  # indices of a missing value, an unseen value and the first known value
 MAX_VALUES = 1 << 20  # distinct values that are counted exactly
-WORD = 8  # bytes of text that are hashed in one go: as many for all, whatever texts stand beside them
+WORD = 8  # bytes hashed per step; fixed, so that a hash does not depend on the rest of the batch
 FEW_TEXTS = 64  # below this many, Python integers hash long texts faster than NumPy calls
 SCHEMA = ["value", "count"]
 
 
 def codes_of(values: pa.Array) -> Array:
-    """int64 or string values without nulls -> codes (N,) uint64, never 0."""
-    text = pa.types.is_string(values.type)  # numbers not by to_numpy(), which imports pandas, a second of a worker
-    codes = _text_codes(values) if text else mix64(np.from_dlpack(values).astype(np.int64).view(np.uint64) ^ GOLDEN)
+    """Hash non-null int64 or string values to nonzero uint64 codes (N,)."""
+    text = pa.types.is_string(values.type)  # for numbers, avoid to_numpy(): it imports pandas, which is slow
+    codes = _hash_strings(values) if text else mix64(np.from_dlpack(values).astype(np.int64).view(np.uint64) ^ GOLDEN)
     codes[codes == 0] = 1
     return codes
 
 
-def _text_codes(texts: pa.Array) -> Array:
-    """Hashes of strings, `WORD` bytes at a time."""
+def _hash_strings(texts: pa.Array) -> Array:
+    """Hash strings, `WORD` bytes at a time."""
     texts = texts.cast(pa.large_string())
     _, offsets, data = texts.buffers()
     ends = np.frombuffer(offsets, np.int64)[texts.offset : texts.offset + len(texts) + 1]
     raw = np.frombuffer(data, np.uint8) if data is not None else np.empty(0, np.uint8)
     lengths = np.diff(ends)
     codes = mix64(lengths.astype(np.uint64) * GOLDEN)
-    at, rest = ends[:-1].copy(), np.arange(len(texts))
-    while len(rest := rest[lengths[rest] > 0]):
-        if len(rest) < FEW_TEXTS and lengths[rest].max() > len(rest) * WORD:
-            for i in rest:
-                codes[i] = _continue_hash(int(codes[i]), raw[at[i] : at[i] + lengths[i]])
+    starts, active = ends[:-1].copy(), np.arange(len(texts))
+    while len(active := active[lengths[active] > 0]):
+        if len(active) < FEW_TEXTS and lengths[active].max() > len(active) * WORD:
+            for i in active:
+                codes[i] = _continue_hash(int(codes[i]), raw[starts[i] : starts[i] + lengths[i]])
             break
-        take = np.minimum(lengths[rest], WORD)
+        take = np.minimum(lengths[active], WORD)
         width = int(take.max())
-        place = at[rest, None] + np.arange(width)
+        position = starts[active, None] + np.arange(width)
         inside = np.arange(width) < take[:, None]
-        piece = np.where(inside, raw[np.minimum(place, len(raw) - 1)], np.uint8(0))
-        codes[rest] = mix64(codes[rest] * GOLDEN + hash_rows(piece))
-        at[rest] += take
-        lengths[rest] -= take
+        piece = np.where(inside, raw[np.minimum(position, len(raw) - 1)], np.uint8(0))
+        codes[active] = mix64(codes[active] * GOLDEN + hash_rows(piece))
+        starts[active] += take
+        lengths[active] -= take
     return codes
 
 
@@ -76,43 +76,46 @@ def _continue_hash(code: int, data: Array) -> int:
 
 
 class Counts:
-    """How often each value occurs. Of more than MAX_VALUES the rarer half is forgotten each time: `forgotten` rows."""
+    """Value counts in bounded memory.
+
+    Beyond MAX_VALUES distinct values, the rarer half is dropped. `forgotten` counts the rows lost in this way.
+    """
 
     def __init__(self) -> None:
         self._tables: list[pa.Table] = []
-        self._held = 0
+        self._pending_rows = 0
         self.forgotten = 0
 
     def add(self, values: pa.Array, rows: Array) -> None:
-        """Add so many rows (N,) of each of the values (N,), int64 or string; fewer than 0 take some away."""
+        """Add `rows[i]` occurrences of each `values[i]`. Negative counts subtract."""
         if len(values):
-            self._take(pa.table({"value": values, "count": rows}))
+            self._append(pa.table({"value": values, "count": rows}))
 
     def merge(self, other: Counts) -> None:
-        """Add the other's counts, in place."""
+        """Add the counts of `other`, in place."""
         for table in other._tables:
-            self._take(table)
+            self._append(table)
         self.forgotten += other.forgotten
 
     def table(self, by_code: Counts | None = None) -> pa.Table:
-        """(value, count) of values that occur, the most frequent first, equals in the order of their values.
+        """Return a (value, count) table, sorted by descending count and then by value.
 
-        by_code: further rows of the same values, counted by their codes as int64.
+        `by_code` holds further counts of the same values, keyed by their hash codes as int64.
         """
         self._compact()
         if not self._tables:
             return pa.table({"value": pa.array([], pa.string()), "count": [0][:0]})
-        (found,) = self._tables
+        (totals,) = self._tables
         if by_code is not None:
             by_code._compact()
             (more,) = by_code._tables
-            codes = pa.array(codes_of(found["value"].combine_chunks()).view(np.int64))
+            codes = pa.array(codes_of(totals["value"].combine_chunks()).view(np.int64))
             rows = more["count"].take(pc.index_in(codes, more["value"])).fill_null(0)
-            found = found.set_column(1, "count", pc.add(found["count"], rows))
-        return _ordered(found.filter(pc.greater(found["count"], 0)))
+            totals = totals.set_column(1, "count", pc.add(totals["count"], rows))
+        return _sort_by_count(totals.filter(pc.greater(totals["count"], 0)))
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values; the counts as a compressed Arrow stream in base 64."""
+        """Return a JSON-serializable dict, with the counts as a compressed Arrow stream in Base64."""
         self._compact()
         sink = pa.BufferOutputStream()
         for table in self._tables:
@@ -122,17 +125,17 @@ class Counts:
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> Counts:
-        """What `to_json` gave."""
+        """Rebuild the counts from the output of `to_json`."""
         new = cls()
         if data["counts"]:
-            new._take(pa.ipc.open_stream(base64.b64decode(data["counts"])).read_all())
+            new._append(pa.ipc.open_stream(base64.b64decode(data["counts"])).read_all())
         new.forgotten = data["forgotten"]
         return new
 
-    def _take(self, table: pa.Table) -> None:
+    def _append(self, table: pa.Table) -> None:
         self._tables.append(table)
-        self._held += table.num_rows
-        if self._held > 2 * MAX_VALUES:
+        self._pending_rows += table.num_rows
+        if self._pending_rows > 2 * MAX_VALUES:
             self._compact()
 
     def _compact(self) -> None:
@@ -141,59 +144,59 @@ class Counts:
         summed = pa.concat_tables(self._tables).group_by("value").aggregate([("count", "sum")])
         summed = summed.select(["value", "count_sum"]).rename_columns(SCHEMA)
         if summed.num_rows > MAX_VALUES:
-            kept = _ordered(summed).slice(0, MAX_VALUES // 2)
+            kept = _sort_by_count(summed).slice(0, MAX_VALUES // 2)
             self.forgotten += pc.sum(summed["count"]).as_py() - pc.sum(kept["count"]).as_py()
             summed = kept
-        self._tables, self._held = [summed], summed.num_rows
+        self._tables, self._pending_rows = [summed], summed.num_rows
 
 
-def _ordered(found: pa.Table) -> pa.Table:
-    return found.sort_by([("count", "descending"), ("value", "ascending")]).combine_chunks()
+def _sort_by_count(totals: pa.Table) -> pa.Table:
+    return totals.sort_by([("count", "descending"), ("value", "ascending")]).combine_chunks()
 
 
 @dataclass(frozen=True, eq=False)
 class Vocabulary:
-    """The values that have an index of their own: `values[i]` has FIRST + i."""
+    """The known values of a categorical column. `values[i]` has the embedding index FIRST + i."""
 
     values: pa.Array  # int64 or string
 
     @classmethod
     def fit(cls, counts: pa.Table, min_count: int = 1, size: int = 0, known: Vocabulary | None = None) -> Vocabulary:
-        """The values that occur min_count times, at most `size` (0: all), by frequency.
+        """Keep the `size` most frequent values (0 for all) that occur at least `min_count` times.
 
-        Those of `known` keep their indices, whatever they count now; new ones follow. Errors: TypeError where they are
-        of another type.
+        Values of a `known` vocabulary keep their indices, and new values follow them. Raises TypeError if their types
+        differ.
         """
         counts = counts.filter(pc.greater_equal(counts["count"], min_count))
         values = pa.concat_arrays(counts["value"].chunks) if counts["value"].num_chunks else pa.array([], pa.string())
         if known is not None and len(known.values):
             if len(values) and values.type != known.values.type:
-                raise InvalidTypeError(f"{known.values.type} then, {values.type} now")
+                raise InvalidTypeError(f"New categories must have the type {known.values.type}; got {values.type}.")
             fresh = values.filter(pc.invert(pc.is_in(values, known.values))) if len(values) else values
             values = pa.concat_arrays([known.values, fresh]) if len(fresh) else known.values
         return cls(values[: max(size, 0 if known is None else len(known.values))] if size else values)
 
     @property
     def size(self) -> int:
-        """Indices in all, those of missing and unseen values included."""
+        """Number of indices, including those for missing and unseen values."""
         return FIRST + len(self.values)
 
     def encode(self, codes: Array) -> Array:
-        """Codes (...) of `codes_of`, 0 for a missing value -> indices (...) int64."""
-        order, known = self._sorted
+        """Map hash codes from `codes_of` (0 for missing) to int64 indices of the same shape."""
+        order, known = self._sorted_codes
         if not len(known):
             return np.where(codes == 0, MISSING, UNSEEN)
-        place = np.searchsorted(known, codes).clip(max=len(known) - 1)
-        index = np.where(known[place] == codes, order[place] + FIRST, UNSEEN)
+        position = np.searchsorted(known, codes).clip(max=len(known) - 1)
+        index = np.where(known[position] == codes, order[position] + FIRST, UNSEEN)
         return np.where(codes == 0, MISSING, index)
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values."""
+        """Return a JSON-serializable dict."""
         return {"type": str(self.values.type), "values": self.values.to_pylist()}
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> Vocabulary:
-        """What `to_json` gave."""
+        """Rebuild a vocabulary from the output of `to_json`."""
         return cls(pa.array(data["values"], pa.string() if data["type"] == "string" else pa.int64()))
 
     @cached_property
@@ -203,7 +206,7 @@ class Vocabulary:
         return bool(pc.all(pc.match_substring_regex(numbers, r"^(0|-?[1-9]\d*)$")).as_py())
 
     @cached_property
-    def _sorted(self) -> tuple[Array, Array]:
+    def _sorted_codes(self) -> tuple[Array, Array]:
         # Older models stored their categories without Unicode normalization.
         codes = codes_of(normalize_text(self.values) if pa.types.is_string(self.values.type) else self.values)
         order = np.argsort(codes, kind="stable")

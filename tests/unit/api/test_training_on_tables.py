@@ -1,4 +1,4 @@
-"""Training on a table with the settings that come with `tabular`: what follows from the data, and going on later."""
+"""Default hyperparameters, fine-tuning and resumption of the tabular model."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SHORT: dict[str, Any] = {"training": Training(epochs=2, batch_size=64), "workers
 
 
 def people(rows: int = 400, jobs: str = "abc", seed: int = 0, rare: float = 0.5) -> pa.Table:
-    """Whose label follows from age and job, with gaps."""
+    """Create rows with missing values, whose label depends on age and job."""
     rng = np.random.default_rng(seed)
     age, job = rng.integers(18, 80, rows), rng.choice([*jobs], rows)
     label = (age > 80 * rare) | (job == "a")
@@ -45,7 +45,7 @@ def people(rows: int = 400, jobs: str = "abc", seed: int = 0, rare: float = 0.5)
 
 
 def vectors(model: sparkdl.TrainedModel, name: str = "job") -> Any:
-    """What the network has learnt of each value of a category."""
+    """Return the learned embedding of each category value."""
     return model.model.layout.views(model.params)[f"table_embedding_0/{name}/E"]
 
 
@@ -69,7 +69,7 @@ def test_a_table_trains_scores_and_is_saved(tmp_path: Path) -> None:
         again.evaluate(test.drop(["age"]))
 
 
-def test_values_are_predicted_in_their_own_unit() -> None:
+def test_regression_predicts_in_original_units() -> None:
     table = people(600)
     ages = np.array([age if age is not None else 40 for age in table["age"].to_pylist()])
     price = 5000.0 + 100 * ages
@@ -77,10 +77,10 @@ def test_values_are_predicted_in_their_own_unit() -> None:
     assert abs(model.predict(table).mean() - price.mean()) < price.std()  # from the first epochs on
 
 
-def test_settings_follow_from_the_data_unless_they_are_given(tmp_path: Path) -> None:
-    found: list[Any] = []
-    sparkdl.fit(people(), "tabular", SPEC, workers=1, on_start=found.append, training=Training(epochs=1))
-    (task,) = found
+def test_default_hyperparameters_depend_on_the_data(tmp_path: Path) -> None:
+    actual: list[Any] = []
+    sparkdl.fit(people(), "tabular", SPEC, workers=1, on_start=actual.append, training=Training(epochs=1))
+    (task,) = actual
     info = task.info
     assert 0.05 < info.valid_rows / 400 < 0.25
     assert (task.training.batch_size, task.model.out_shape) == (128, (8, 2))
@@ -107,11 +107,11 @@ def test_settings_follow_from_the_data_unless_they_are_given(tmp_path: Path) -> 
         assert loss == MemberMean(SoftmaxCrossEntropy(label_smoothing=smoothing))
 
 
-def test_single_keys_change_what_the_network_brings() -> None:
+def test_config_keys_override_the_preset() -> None:
     def task(**settings: Any) -> Any:
-        found: list[Any] = []
-        sparkdl.fit(people(), SMALL, SPEC, workers=1, on_start=found.append, training=Training(epochs=1), **settings)
-        return found[0]
+        actual: list[Any] = []
+        sparkdl.fit(people(), SMALL, SPEC, workers=1, on_start=actual.append, training=Training(epochs=1), **settings)
+        return actual[0]
 
     usual, other = task(), task(optimizer={"lr": 0.25}, schedule={"warmup_steps": 3})
     assert other.optimizer == replace(usual.optimizer, lr=0.25)
@@ -122,36 +122,36 @@ def test_single_keys_change_what_the_network_brings() -> None:
 
 def test_balanced_classes_weigh_the_same() -> None:
     table = people(rare=0.9)
-    found: list[Any] = []
+    actual: list[Any] = []
     balanced = SoftmaxCrossEntropy(class_weights="balanced")
-    sparkdl.fit(table, SMALL, SPEC, loss=balanced, on_start=found.append, **SHORT)
-    (task,) = found
+    sparkdl.fit(table, SMALL, SPEC, loss=balanced, on_start=actual.append, **SHORT)
+    (task,) = actual
     counts = np.array(task.info.class_counts)
     assert counts.sum() == task.info.train_rows
     assert counts.min() < counts.max()
     assert task.model.loss.loss.class_weights == pytest.approx(counts.sum() / (2 * counts))
 
 
-def test_any_network_takes_a_table(tmp_path: Path) -> None:
+def test_any_network_accepts_tabular_features(tmp_path: Path) -> None:
     model = sparkdl.fit(people(), "mlp", SPEC, **SHORT)
     assert model.model.layout.shapes()["table_embedding_0/job/E"] == (5, 16)
     assert model.data.preprocess.kinds["age"] == Number()  # type: ignore[union-attr]
     plain = sparkdl.fit(people().drop_null(), "mlp", replace(SPEC, features=("age",)), **SHORT)
     plain.save(str(tmp_path / "plain"))
-    with pytest.raises(DataError, match="trained on arrays of numbers, but the features are columns of a table"):
+    with pytest.raises(DataError, match="trained on arrays of numbers, but these features are tabular"):
         sparkdl.fit(people(), "mlp", SPEC, **SHORT, weights=str(tmp_path / "plain"))
     with pytest.raises(ConfigError, match=r"There is no network 'tabula'. Did you mean 'tabular'"):
         sparkdl.fit(people(), "tabula", SPEC)
     arrays = pa.table({"x": [[1.0, 2.0]] * 4, "y": [0, 1, 0, 1]})
     with pytest.raises(
-        DataError, match=r"column 'x' has type list.* are for tables. Name another network, such as mlp"
+        DataError, match=r"column 'x' has type list.* need one column per feature. Choose another model"
     ):
         sparkdl.fit(arrays, "tabular", DataSpec(("x",), "y"), workers=1)
-    with pytest.raises(ValueError, match="tabular takes the columns of a table"):
+    with pytest.raises(ValueError, match="needs tabular columns"):
         ZOO["tabular"]((4,), 2)
 
 
-def test_new_values_get_new_indices_when_training_goes_on(tmp_path: Path) -> None:
+def test_fine_tuning_indexes_new_categories(tmp_path: Path) -> None:
     first = sparkdl.fit(people(), SMALL, SPEC, **SHORT)
     first.save(str(tmp_path / "first"))
     old = first.data.preprocess
@@ -174,13 +174,13 @@ def test_new_values_get_new_indices_when_training_goes_on(tmp_path: Path) -> Non
 
     rarer = replace(SPEC, columns={"job": Category(min_count=10**6)})
     assert vectors(sparkdl.fit(later, SMALL, rarer, **still)).shape == vectors(first).shape
-    with pytest.raises(ConfigError, match=r"takes 'age' as .*Number.*leave it out of data.columns"):
+    with pytest.raises(ConfigError, match=r"declares 'age' as .*Number.*remove it from data.columns"):
         sparkdl.fit(later, SMALL, replace(SPEC, columns={"age": Number(scale="none")}), **still)
     with pytest.raises(ConfigError, match=r"trained on age, job, since. Name the same columns"):
         sparkdl.fit(later, SMALL, replace(SPEC, features=("age", "job")), **still)
 
 
-def test_an_interrupted_training_goes_on_with_the_same_bits(tmp_path: Path) -> None:
+def test_resumed_training_is_bitwise_identical(tmp_path: Path) -> None:
     def run(folder: str, epochs: int) -> sparkdl.TrainedModel:
         plan = CheckpointPlan(str(tmp_path / folder))
         settings: dict[str, Any] = {**SHORT, "training": Training(epochs=epochs, batch_size=64), "optimizer": SGD(0.1)}
@@ -194,10 +194,10 @@ def test_an_interrupted_training_goes_on_with_the_same_bits(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("workers", [1, 3])
-def test_what_is_learnt_does_not_depend_on_the_workers(workers: int) -> None:
-    found = [
+def test_result_is_independent_of_worker_count(workers: int) -> None:
+    actual = [
         sparkdl.fit(table, SMALL, SPEC, **{**SHORT, "workers": n, "training": Training(epochs=1)}).data
         for table, n in ((people(), 2), (people().take(np.random.default_rng(1).permutation(400)), workers))
     ]
-    one, other = (info.preprocess.to_json() for info in found)
+    one, other = (info.preprocess.to_json() for info in actual)
     assert one == other

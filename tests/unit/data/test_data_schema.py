@@ -1,4 +1,4 @@
-"""The [data] section and its resolution: what goes together, and what each wrong column is told."""
+"""Validation of DataSpec and its resolution against a schema."""
 
 from __future__ import annotations
 
@@ -34,38 +34,38 @@ SCHEMA = pa.schema(
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"features": ()}, "data.features names at least one column"),
-        ({"features": "x"}, r"data.features is a tuple of distinct column names, all strings; got 'x'"),
+        ({"features": ()}, "data.features must name at least one column"),
+        ({"features": [0]}, "data.features must be a list of distinct column names, all strings"),
         ({"features": (0, 1)}, r"column names, all strings; got \(0, 1\)"),
         ({"features": ("x", "x")}, "distinct"),
-        ({"key": ("k", "k")}, "data.key is a tuple of distinct"),
-        ({"target": "numbers"}, "data.target is one of 'classes', 'values'; got 'numbers'"),
-        ({"image": "jpeg"}, "data.image is one of"),
+        ({"key": ("k", "k")}, "data.key must be a list of distinct"),
+        ({"target": "numbers"}, "data.target must be one of 'classes', 'values'; got 'numbers'"),
+        ({"image": "jpeg"}, "data.image must be one of"),
         ({"handle_invalid": "drop"}, "'error', 'skip', 'keep'; got 'drop'"),
-        ({"dtype": "float16"}, "data.dtype is one of"),
-        ({"shape": ()}, "data.shape is a list of positive sizes"),
+        ({"dtype": "float16"}, "data.dtype must be one of"),
+        ({"shape": ()}, "data.shape must be a list of positive sizes"),
         ({"shape": (3, 0)}, r"got \(3, 0\)"),
-        ({"valid_fraction": 1.0}, r"lies in \[0, 1\); got 1.0"),
+        ({"valid_fraction": 1.0}, r"must be in \[0, 1\); got 1.0"),
         ({"valid_fraction": -0.1}, "got -0.1"),
-        ({"valid_fraction": 0.1, "valid_column": "v"}, "exclude each other"),
-        ({"scale": 0.0}, "a finite factor other than 0"),
-        ({"scale": float("nan")}, "a finite factor"),
+        ({"valid_fraction": 0.1, "valid_column": "v"}, "cannot be combined"),
+        ({"scale": 0.0}, "finite and nonzero"),
+        ({"scale": float("nan")}, "finite and nonzero"),
         ({"features": ("x", "y")}, "column 'y' is both a feature and the label"),
         ({"channels": 3}, "applies to encoded images only"),
-        ({"mean": (0.5,)}, r"data.mean and data.std go together.*got \(0.5,\) and \(\)"),
-        ({"mean": (0.5,), "std": (1.0, 2.0)}, "one of each a channel"),
-        ({"mean": (0.5,), "std": (0.0,)}, "data.std above 0"),
-        ({"mean": (float("nan"),), "std": (1.0,)}, "data.mean is finite"),
-        ({"mean": (0.5,), "std": (1.0,), "standardize": True}, "exclude each other"),
+        ({"mean": (0.5,)}, r"data.mean and data.std need one value.*got \(0.5,\) and \(\)"),
+        ({"mean": (0.5,), "std": (1.0, 2.0)}, "one value per channel"),
+        ({"mean": (0.5,), "std": (0.0,)}, "data.std positive"),
+        ({"mean": (float("nan"),), "std": (1.0,)}, "data.mean must be finite"),
+        ({"mean": (0.5,), "std": (1.0,), "standardize": True}, "cannot be combined"),
         ({"resize": "crop"}, "data.resize applies to encoded images only"),
-        ({"resize": "crop", "image": "encoded"}, 'data.resize = "crop" needs the size. Give data.shape'),
-        ({"resize": "fit", "image": "encoded"}, "data.resize is one of 'none', 'stretch', 'crop'"),
-        ({"channels": 2, "image": "encoded"}, "data.channels is one of None, 1, 3, 4; got 2"),
+        ({"resize": "crop", "image": "encoded"}, 'data.resize = "crop" needs a target size. Set data.shape'),
+        ({"resize": "fit", "image": "encoded"}, "data.resize must be one of 'none', 'stretch', 'crop'"),
+        ({"channels": 2, "image": "encoded"}, "data.channels must be one of None, 1, 3, 4; got 2"),
         ({"image": "encoded", "shape": (784,)}, r"\(height, width, channels\); got \(784,\)"),
-        ({"image": "encoded", "shape": (8, 8, 3), "channels": 1}, "with channels 1"),
+        ({"image": "encoded", "shape": (8, 8, 3), "channels": 1}, "with data.channels = 1"),
     ],
 )
-def test_settings_that_do_not_go_together_are_refused(options, words):
+def test_invalid_spec_arguments_are_rejected(options, words):
     with pytest.raises(ConfigError, match=words):
         DataSpec(**({"features": ("x",), "label": "y"} | options))
 
@@ -74,17 +74,17 @@ def test_settings_that_do_not_go_together_are_refused(options, words):
     ("options", "words"),
     [
         ({"features": ("pixel",)}, "column 'pixel' is not in the data. Did you mean 'pixels'?"),
-        ({"features": ("zzz",)}, "column 'zzz' is not in the data. The columns are x, y, pixels"),
+        ({"features": ("zzz",)}, "column 'zzz' is not in the data. Available columns: x, y, pixels"),
         ({"label": "yy"}, "column 'yy' is not in the data. Did you mean 'y'?"),
         ({"weight": "weight"}, "column 'weight' is not in the data"),
-        ({"features": ("a", "x")}, "column 'x' holds lists .*kind = .sequence., length = 50"),
-        ({"features": ("words",)}, "column 'words' holds lists .*kind = .categories., length = 50"),
+        ({"features": ("a", "x")}, "column 'x' holds lists .*kind=.sequence. and length=50"),
+        ({"features": ("words",)}, "column 'words' holds lists .*kind=.categories. and length=50"),
         ({"features": ("a", "pixels")}, "column 'pixels' holds lists of lists .*Flatten them"),
         (
             {"features": ("when",), "standardize": True},
-            "column 'when' has type timestamp.*, and data.standardize is for",
+            "column 'when' has type timestamp.*, but data.standardize applies",
         ),
-        ({"numbers": Number()}, "column 'x' has type list<.* are for tables. Name another network, such as mlp"),
+        ({"numbers": Number()}, "column 'x' has type list<.* need one column per feature. Choose another model"),
         ({"features": ("map",)}, "column 'map' has type map"),
         ({"features": ("void",)}, "column 'void' has type null"),
         ({"key": ("void",)}, "column 'void' holds nothing but nulls"),
@@ -94,18 +94,18 @@ def test_settings_that_do_not_go_together_are_refused(options, words):
             {"features": ("a", "b"), "shape": (3,)},
             r"data.shape \(3,\) holds 3 values, but .* names 2 columns",
         ),
-        ({"image": "encoded"}, "column 'x' has type list<.*encoded images are one column of bytes"),
-        ({"features": ("raw", "a"), "image": "encoded"}, "encoded images are one column"),
-        ({"features": ("raw",), "image": "spark"}, "column 'raw' has type .*images of Spark are one column of structs"),
-        ({"label": "when"}, "column 'when' has type timestamp.* a class label is a number, a boolean or a string"),
-        ({"label": "words"}, 'For arrays as targets take a loss of values, such as "mse"'),
+        ({"image": "encoded"}, "column 'x' has type list<.*encoded images must be one column of bytes"),
+        ({"features": ("raw", "a"), "image": "encoded"}, "encoded images must be one column"),
+        ({"features": ("raw",), "image": "spark"}, "column 'raw' has type .*needs one struct column"),
+        ({"label": "when"}, "column 'when' has type timestamp.* a class label must be a number, a boolean or a string"),
+        ({"label": "words"}, 'For array targets, use a regression loss, such as "mse"'),
         (
             {"label": "name", "target": "values"},
-            "a loss of values needs numbers. For classes take",
+            "a regression target must be numeric. For classification, use",
         ),
-        ({"weight": "name"}, "column 'name' has type string, but a weight is a number"),
-        ({"valid_column": "b"}, "column 'b' has type int64, but data.valid_column is a boolean column"),
-        ({"key": ("x",)}, "column 'x' has type list.* a key is a number, a string"),
+        ({"weight": "name"}, "column 'name' has type string, but a weight must be a number"),
+        ({"valid_column": "b"}, "column 'b' has type int64, but data.valid_column must be a boolean column"),
+        ({"key": ("x",)}, "column 'x' has type list.* a key must be a number, a string"),
     ],
 )
 def test_wrong_columns_are_named_with_a_remedy(options, words):
@@ -113,7 +113,7 @@ def test_wrong_columns_are_named_with_a_remedy(options, words):
         resolve(replace(SPEC, **options), SCHEMA)
 
 
-def test_a_column_that_stands_twice_is_ambiguous():
+def test_duplicate_column_name_is_rejected():
     schema = pa.schema([("x", pa.float64()), ("x", pa.float64()), ("y", pa.int32())])
     with pytest.raises(DataError, match="2 columns are called 'x'"):
         resolve(SPEC, schema)
@@ -151,7 +151,7 @@ def test_packings_pickle_small():
     assert len(pickle.dumps(packing)) < 2000
 
 
-def test_a_second_table_must_be_alike():
+def test_validation_types_must_match_training_types():
     spec = DataSpec(("x",), "y")
 
     def packing(x, y):
@@ -162,11 +162,11 @@ def test_a_second_table_must_be_alike():
     mixed = resolve(DataSpec(("a", "b"), "y"), SCHEMA)
     narrow = pa.schema({"a": pa.float32(), "b": pa.int16(), "y": pa.int32()})
     assert aligned(resolve(DataSpec(("a", "b"), "y"), narrow), mixed).features.dtype == "float64,int64"
-    with pytest.raises(DataError, match="'a' of the validation data is float64, that of the training data float32"):
+    with pytest.raises(DataError, match="'a' is float64 in the validation data but float32 in the training data"):
         aligned(mixed, resolve(DataSpec(("a", "b"), "y"), narrow))
-    with pytest.raises(DataError, match="column 'x' of the validation data is float32, that of the training"):
+    with pytest.raises(DataError, match="column 'x' is float32 in the validation data"):
         aligned(packing(pa.float64(), pa.int32()), train)
-    with pytest.raises(DataError, match="column 'y' of the validation data is string, that of the training data int64"):
+    with pytest.raises(DataError, match="column 'y' is string in the validation data, that of the training data int64"):
         aligned(packing(pa.int32(), pa.string()), train)
 
 
@@ -174,11 +174,11 @@ def test_a_second_table_must_be_alike():
     ("spec", "parts", "second", "words"),
     [
         (DataSpec(("x",)), 1, False, "data.label is required"),
-        (SPEC, 0, False, "at least one shard; got 0"),
-        (replace(SPEC, valid_fraction=0.1), 1, True, "validation data of their own exclude"),
-        (replace(SPEC, valid_column="v"), 1, True, "exclude data.valid_fraction and data.valid_column"),
+        (SPEC, 0, False, "shards must be at least 1; got 0"),
+        (replace(SPEC, valid_fraction=0.1), 1, True, "separate validation set cannot be combined"),
+        (replace(SPEC, valid_column="v"), 1, True, "combined with data.valid_fraction or data.valid_column"),
     ],
 )
-def test_what_cannot_be_spooled(spec, parts, second, words):
+def test_sharding_needs_a_label_and_one_validation_source(spec, parts, second, words):
     with pytest.raises(ConfigError, match=words):
         spec.check_spool(parts, second)

@@ -1,4 +1,4 @@
-"""Class labels: sorted once, exact, of one type, and never silently mistaken."""
+"""Encoding, decoding and validation of class labels."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def _case(request):
     return request.param, *CASES[request.param]
 
 
-def test_labels_are_sorted_distinct_and_come_back(case):
+def test_labels_are_sorted_and_round_trip(case):
     name, raw, classes = case
     labels = LabelMap.fit(raw)
     assert labels.classes == classes
@@ -60,7 +60,7 @@ def test_integers_are_exact(values, random):
     assert labels.encode(np.array(raw, np.int64)).tolist() == [sorted(values).index(v) for v in raw]
 
 
-def test_three_is_three_point_nought():
+def test_integer_and_float_labels_match():
     whole, real = LabelMap((1, 3)), LabelMap((1.0, 3.0))
     assert whole.encode(np.array([3.0, 1.0])).tolist() == [1, 0]
     assert real.encode(np.array([3, 1])).tolist() == [1, 0]
@@ -83,7 +83,7 @@ def test_narrow_integers_and_booleans_encode():
         ((0, 1), [0, 7, 9, 7], r"label 7 is not one of the 2 classes 0, 1 \(3 of 4 rows have unknown labels\)"),
         (("a", "b"), ["a", "c"], "label 'c' is not one of the 2 classes 'a', 'b'"),
         ((0.5, 1.0), [0.25], "label 0.25 is not"),
-        (tuple(range(20)), [20], r"0, 1, 2, 3, 4, \.\.\. \(20 in all\)"),
+        (tuple(range(20)), [20], r"0, 1, 2, 3, 4, \.\.\. \(20 in total\)"),
         ((0, 1), ["0"], "holds strings, but the classes are integers: 0, 1"),
         (("0", "1"), [0], "holds numbers of type int64, but the classes are strings"),
     ],
@@ -101,7 +101,7 @@ def test_unknown_labels_may_map_to_a_value():
     assert LabelMap((5, 9)).encode(np.array([4, 5, 7, 9, 10]), unknown=-1).tolist() == [-1, 0, -1, 1, -1]
 
 
-def test_no_labels_encode_to_none():
+def test_empty_labels_encode_to_an_empty_array():
     assert LabelMap(("a", "b")).encode(np.array([], object)).tolist() == []
     assert LabelMap((1, 2)).encode(np.array([], np.int64)).tolist() == []
 
@@ -117,19 +117,19 @@ def test_no_labels_encode_to_none():
         ((None, 1), "one type"),
     ],
 )
-def test_what_is_no_classification_is_refused(classes, words):
+def test_invalid_class_lists_are_rejected(classes, words):
     with pytest.raises(DataError, match=words):
         LabelMap(classes)
 
 
-def test_an_order_that_was_given_is_kept():
-    """A saved mapping is never ranked anew, whatever the frequencies of later data."""
+def test_explicit_class_order_is_kept():
+    """A saved mapping keeps its order regardless of later label frequencies."""
     labels = LabelMap(("small", "large"))
     assert labels.encode(np.array(["large"] * 3 + ["small"], object)).tolist() == [1, 1, 1, 0]
     assert LabelMap((9, 2, 5)).encode(np.array([2, 5, 9, 5])).tolist() == [1, 2, 0, 2]
 
 
-def test_labels_of_a_model_that_is_trained_further_get_indices_at_the_end() -> None:
+def test_fine_tuning_appends_new_classes() -> None:
     labels = LabelMap(("b", "a"), grows=True)
     assert labels.taking({"a": 1, "d": 1, "c": 1}) == LabelMap(("b", "a", "c", "d"))
     assert labels.taking({"a": 1}) == LabelMap(("b", "a"))
@@ -139,15 +139,16 @@ def test_labels_of_a_model_that_is_trained_further_get_indices_at_the_end() -> N
             LabelMap((2, 1), grows=True).taking(wrong)
 
 
-def test_labels_that_may_be_slips_are_told() -> None:
+def test_misspelled_labels_give_a_warning() -> None:
     blanks, slip = slips({" <=50K": 24_720, " >50K": 7_841, " <=5OK": 1})
-    assert blanks.startswith("labels begin or end with a blank, as ' <=50K'")
-    assert slip.startswith("class ' <=5OK' has 1 row, and ' <=50K', which is written almost like it, 24,720.")
-    assert [*slips({"fraud": 492, "no fraud": 284_315})] == []  # rare, and no slip
+    assert blanks.startswith("some labels begin or end with whitespace, such as ' <=50K'")
+    assert slip.startswith("class ' <=5OK' (1 row) looks like a misspelling of ' <=50K' (24,720 rows).")
+    assert [*slips({"fraud": 492, "no fraud": 284_315})] == []  # rare, but not a typo
     assert [*slips({"cat": 5, "dog": 9_000})] == []
     assert [*slips({1: 1, 11: 5_000})] == []
+    assert "'LATE' (1 row) looks like a misspelling of 'late'" in next(slips({"late": 11, "LATE": 1}))
 
 
-def test_labels_that_are_all_written_otherwise_are_told() -> None:
-    with pytest.raises(DataError, match=r"Is it the class '<=50K'\? None of the labels is: they must be written"):
+def test_unknown_label_error_suggests_the_closest_class() -> None:
+    with pytest.raises(DataError, match=r"Did you mean '<=50K'\? Labels must be spelled"):
         LabelMap(("<=50K", ">50K")).taking({"<=50K.": 3, ">50K.": 2})

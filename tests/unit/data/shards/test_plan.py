@@ -1,4 +1,4 @@
-"""Minibatches: every row once an epoch, the same batches for any number of workers, each with its share of them."""
+"""Minibatches cover each row once per epoch and do not depend on the number of workers."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def edges(rows, parts, empty=None):
     return cuts
 
 
-def dealt(plan, cuts, epoch):
-    """The global batches as the union of what the parts read, one array of row numbers a step."""
+def collect_batches(plan, cuts, epoch):
+    """Return the row indices of each global batch, combined over all shards."""
     mine = [plan.batches(a, b, epoch) for a, b in pairwise(cuts)]
     return [np.concatenate([m[s] + a for m, a in zip(mine, cuts, strict=False)]) for s in range(plan.steps)]
 
@@ -38,7 +38,7 @@ def test_each_row_once_and_the_same_batches_for_any_number_of_workers(rows, batc
     assert [len(b) for b in whole] == [batch] * (rows // batch) + ([rows % batch] if rows % batch else [])
     assert sorted(np.concatenate(whole).tolist()) == list(range(rows))
     for empty in (None, parts - 1):
-        split = dealt(plan, edges(rows, parts, empty), 1)
+        split = collect_batches(plan, edges(rows, parts, empty), 1)
         assert [sorted(b.tolist()) for b in split] == [sorted(b.tolist()) for b in whole]
 
 
@@ -50,9 +50,9 @@ def test_an_empty_shard_takes_part_with_empty_batches():
 
 @given(st.integers(1, 3000), st.integers(1, 400), st.integers(0, 5), st.floats(0, 1), st.integers(0))
 @settings(max_examples=60, deadline=None)
-def test_two_workers_complete_each_other(rows, batch, epoch, cut, seed):
+def test_two_shards_together_cover_each_batch(rows, batch, epoch, cut, seed):
     plan, at = Plan(rows, batch, seed), int(cut * rows)
-    split = dealt(plan, [0, at, rows], epoch)
+    split = collect_batches(plan, [0, at, rows], epoch)
     assert {len(b) for b in split[:-1]} <= {batch}
     assert sorted(np.concatenate(split).tolist()) == list(range(rows))
 
@@ -68,7 +68,7 @@ def test_each_worker_has_its_share_of_each_batch(rows, batch, parts):
         assert np.abs(sizes - batch * (b - a) / rows).mean() <= 2
 
 
-def test_epochs_and_seeds_differ_and_repeat():
+def test_shuffling_is_determined_by_epoch_and_seed():
     plan = Plan(1000, 50, 0)
     first, again, later = plan.batches(0, 1000, 0), Plan(1000, 50, 0).batches(0, 1000, 0), plan.batches(0, 1000, 1)
     other = Plan(1000, 50, 1).batches(0, 1000, 0)
@@ -78,7 +78,7 @@ def test_epochs_and_seeds_differ_and_repeat():
         assert np.mean([len(np.intersect1d(a, b)) for a, b in zip(first, shuffled, strict=True)]) < 8
 
 
-def test_neighbours_in_number_do_not_stay_together():
+def test_adjacent_rows_are_shuffled_apart():
     """Any two rows share a batch in about batch / rows of the epochs, also those of one stratum's edge."""
     plan = Plan(64, 8, 0)
     together = np.zeros((64, 64))
@@ -113,11 +113,11 @@ def test_plans_pickle_and_compare():
     ("arguments", "error", "words"),
     [
         ((0, 10, 0), DataError, "no training rows"),
-        ((10, 0, 0), ConfigError, "batch_size is at least 1; got 0"),
+        ((10, 0, 0), ConfigError, "batch_size must be at least 1; got 0"),
         ((10, 3, 0, 5), ConfigError, r"\[1, 4\] with 10 rows .* got 5"),
         ((10, 3, 0, 0), ConfigError, "got 0"),
     ],
 )
-def test_impossible_plans_are_refused(arguments, error, words):
+def test_impossible_plans_are_rejected(arguments, error, words):
     with pytest.raises(error, match=words):
         Plan(*arguments)

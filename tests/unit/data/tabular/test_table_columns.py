@@ -1,4 +1,4 @@
-"""Columns of every kind: what is learnt of the training rows, and what a network gets of a value."""
+"""Fitting and encoding of each kind of tabular column."""
 
 from __future__ import annotations
 
@@ -38,18 +38,18 @@ from sparkdl.errors import DataError
 RNG = np.random.default_rng(5)
 
 
-def learnt(tmp_path: Any, column: Any, kind: Any = None, **options: Any) -> DataInfo:
-    """What training on this column `c` alone finds; further columns are options' business."""
+def fit_info(tmp_path: Any, column: Any, kind: Any = None, **options: Any) -> DataInfo:
+    """Fit an encoder to the single feature column `c` and return the data description."""
     extra = options.pop("extra", {})
     labels = [i % 2 for i in range(len(column))]
     table = pa.table({"c": column, "y": labels, **extra})
     spec = DataSpec(("c",), "y", columns={} if kind is None else {"c": kind}, **options)
     with spool_local(table.to_batches(), spec, 2, tmp_path) as shards:
-        return DataInfo.from_json(json.loads(json.dumps(shards.info.to_json())))  # what a saved model knows
+        return DataInfo.from_json(json.loads(json.dumps(shards.info.to_json())))  # as after saving and loading
 
 
-def encoded(info: DataInfo, column: Any) -> Any:
-    """What the network gets of further values, a row each."""
+def encode(info: DataInfo, column: Any) -> Any:
+    """Encode new values as network inputs, one row each."""
     table = pa.table({"c": column}).combine_chunks()
     packing = info.checked(resolve(info.scoring_spec, table.schema))
     x, usable = packed_rows(table.to_batches()[0], packing)
@@ -58,36 +58,36 @@ def encoded(info: DataInfo, column: Any) -> Any:
 
 
 @pytest.mark.parametrize(("missing", "fill"), [("median", 2.0), ("mean", 4.0), ("zero", 0.0)])
-def test_numbers_are_standardised_and_gaps_filled(tmp_path: Any, missing: Any, fill: float) -> None:
+def test_numbers_are_standardized_and_imputed(tmp_path: Any, missing: Any, fill: float) -> None:
     values = [1.0, 2.0, 2.0, None, 11.0]
     mean, std = np.mean([1, 2, 2, 11]), np.std([1, 2, 2, 11])
-    info = learnt(tmp_path, values, Number(missing=missing))
-    np.testing.assert_allclose(encoded(info, values)[:, 0], (np.array([1, 2, 2, fill, 11]) - mean) / std, rtol=1e-15)
-    plain = learnt(tmp_path, values, Number(missing=missing, scale="none"))
-    assert encoded(plain, values)[:, 0].tolist() == [1, 2, 2, fill, 11]
+    info = fit_info(tmp_path, values, Number(missing=missing))
+    np.testing.assert_allclose(encode(info, values)[:, 0], (np.array([1, 2, 2, fill, 11]) - mean) / std, rtol=1e-15)
+    plain = fit_info(tmp_path, values, Number(missing=missing, scale="none"))
+    assert encode(plain, values)[:, 0].tolist() == [1, 2, 2, fill, 11]
 
 
 def test_numbers_may_be_written_with_a_comma(tmp_path: Any) -> None:
     values = ["1.234.567,5", " -2,25", "7", None, "1234", ",5", "1,2e3"]
-    info = learnt(tmp_path, values, Number(missing="zero", scale="none", decimal=","))
-    assert encoded(info, values)[:, 0].tolist() == [1234567.5, -2.25, 7, 0, 1234, 0.5, 1200]
-    with pytest.raises(DataError, match="column 'c': no number in 1"):
-        learnt(tmp_path, ["1,5", "1.5"], Number(decimal=","))
+    info = fit_info(tmp_path, values, Number(missing="zero", scale="none", decimal=","))
+    assert encode(info, values)[:, 0].tolist() == [1234567.5, -2.25, 7, 0, 1234, 0.5, 1200]
+    with pytest.raises(DataError, match="column 'c': not a number in 1"):
+        fit_info(tmp_path, ["1,5", "1.5"], Number(decimal=","))
 
 
-def test_numbers_by_their_rank(tmp_path: Any) -> None:
+def test_quantile_scaling_encodes_ranks(tmp_path: Any) -> None:
     x = RNG.lognormal(size=2000)
-    z = encoded(learnt(tmp_path, x, Number(scale="quantile", bins=2000)), x)[:, 0]
+    z = encode(fit_info(tmp_path, x, Number(scale="quantile", bins=2000)), x)[:, 0]
     assert abs(z.mean()) < 1e-3
     assert z.std() == pytest.approx(1, abs=1e-3)
     np.testing.assert_array_equal(np.argsort(z), np.argsort(x))
 
 
-def test_numbers_among_bins(tmp_path: Any) -> None:
-    info = learnt(tmp_path, [0.0, 10.0, 40.0, None], Number(scale="bins"))
+def test_binning_encodes_position_and_value(tmp_path: Any) -> None:
+    info = fit_info(tmp_path, [0.0, 10.0, 40.0, None], Number(scale="bins"))
     assert [(part.bins, part.shape) for part in info.shape.parts] == [(256, (2,))]  # type: ignore[attr-defined]
     mean, std = 50 / 3, np.std([0, 10, 40])
-    position, z = encoded(info, [0.0, 5.0, 10.0, 25.0, 40.0, -7.0, 99.0, None]).T
+    position, z = encode(info, [0.0, 5.0, 10.0, 25.0, 40.0, -7.0, 99.0, None]).T
     assert position.tolist() == [0, 0.5, 1, 1.5, 2, 0, 2, -1]  # of 3 values each has an edge of its own
     inside = np.array([0, 5, 10, 25, 40, 0, 40])
     np.testing.assert_allclose(z, [*(inside - mean) / std, 0], rtol=1e-14)
@@ -103,13 +103,13 @@ def test_edges_of_bins_are_quantiles() -> None:
     assert knots_of(np.array([3.0, 3.0]), 4).tolist() == [3, 4]
 
 
-def test_categories_by_frequency(tmp_path: Any) -> None:
+def test_categories_are_indexed_by_frequency(tmp_path: Any) -> None:
     values = ["b", " b", "b ", "a", "c", "c", "?", None, "", "d"]
-    info = learnt(tmp_path, values)
-    assert encoded(info, ["b", "c", "a", "d", "x", None, " ? ", "NA"])[:, 0].tolist() == [2, 3, 4, 5, 1, 0, 0, 0]
-    assert encoded(learnt(tmp_path, values, missing=("d",)), ["?", "d"])[:, 0].tolist() == [5, 0]
-    assert encoded(learnt(tmp_path, values, Category(min_count=2)), ["b", "c", "a"])[:, 0].tolist() == [2, 3, 1]
-    assert encoded(learnt(tmp_path, values, Category(size=1)), ["b", "c", "a"])[:, 0].tolist() == [2, 1, 1]
+    info = fit_info(tmp_path, values)
+    assert encode(info, ["b", "c", "a", "d", "x", None, " ? ", "NA"])[:, 0].tolist() == [2, 3, 4, 5, 1, 0, 0, 0]
+    assert encode(fit_info(tmp_path, values, missing=("d",)), ["?", "d"])[:, 0].tolist() == [5, 0]
+    assert encode(fit_info(tmp_path, values, Category(min_count=2)), ["b", "c", "a"])[:, 0].tolist() == [2, 3, 1]
+    assert encode(fit_info(tmp_path, values, Category(size=1)), ["b", "c", "a"])[:, 0].tolist() == [2, 1, 1]
 
 
 @pytest.mark.parametrize(
@@ -119,13 +119,13 @@ def test_categories_by_frequency(tmp_path: Any) -> None:
         ([2**64 - 1, 2**64 - 2, 0, 1], pa.uint64()),
         ([10**19, 10**19 + 1, 0, 1], pa.decimal128(20, 0)),  # as Spark reads uint64
         ([True, False, True, False], pa.bool_()),
-        ([1.0, 2.0, None, 3.0], pa.float64()),  # whole numbers with gaps
+        ([1.0, 2.0, None, 3.0], pa.float64()),  # integers with missing values
     ],
     ids=str,
 )
 def test_identifiers_are_exact(tmp_path: Any, values: Any, kind: pa.DataType) -> None:
     column = pa.array(values, kind)
-    index = encoded(learnt(tmp_path, column, Category()), column)[:, 0]
+    index = encode(fit_info(tmp_path, column, Category()), column)[:, 0]
     given = [v for v in values if v is not None]
     assert len(set(index)) == len(set(values))
     assert sorted({i for i, v in zip(index, values, strict=True) if v is not None}) == [
@@ -134,33 +134,33 @@ def test_identifiers_are_exact(tmp_path: Any, values: Any, kind: pa.DataType) ->
 
 
 def test_hashed_categories_need_no_vocabulary(tmp_path: Any) -> None:
-    info = learnt(tmp_path, ["a", "b", None, "c"], Category(hash=1000))
+    info = fit_info(tmp_path, ["a", "b", None, "c"], Category(hash=1000))
     assert info.shape.parts[0].size == 1002  # type: ignore[attr-defined]
-    a, again, new, none = encoded(info, ["a", "a", "unseen", None])[:, 0]
+    a, again, new, none = encode(info, ["a", "a", "unseen", None])[:, 0]
     assert a == again
     assert 2 <= new < 1002
     assert none == 0
 
 
-def test_lists_of_categories_begin_at_the_left(tmp_path: Any) -> None:
+def test_category_lists_are_padded_on_the_right(tmp_path: Any) -> None:
     lists = [["a", "b", "a"], ["a"], [], None, [None, "b"], ["a", "b", "c", "c", "c", "c"]]
-    info = learnt(tmp_path, pa.array(lists), Categories(length=3))
+    info = fit_info(tmp_path, pa.array(lists), Categories(length=3))
     a, b = 2, 3  # what is cut off is not counted: c occurs once
-    assert encoded(info, pa.array(lists)).tolist() == [[a, b, a], [a, 0, 0], [0] * 3, [0] * 3, [0, b, 0], [a, b, 4]]
+    assert encode(info, pa.array(lists)).tolist() == [[a, b, a], [a, 0, 0], [0] * 3, [0] * 3, [0, b, 0], [a, b, 4]]
 
 
-def test_sequences_end_at_the_right(tmp_path: Any) -> None:
+def test_sequences_are_padded_on_the_left(tmp_path: Any) -> None:
     lists = [[1.0, 2.0, 3.0], [4.0], [], None, [None, 5.0], [99.0, 1.0, 2.0, 3.0]]
-    info = learnt(tmp_path, pa.array(lists), Sequence(length=3))
+    info = fit_info(tmp_path, pa.array(lists), Sequence(length=3))
     kept = np.array([1, 2, 3, 4, 5, 1, 2, 3.0])
-    x = encoded(info, pa.array(lists)).reshape(-1, 3, 2)
+    x = encode(info, pa.array(lists)).reshape(-1, 3, 2)
     there = np.array([[1, 1, 1], [0, 0, 1], [0, 0, 0], [0, 0, 0], [0, 0, 1], [1, 1, 1]])
     np.testing.assert_array_equal(x[..., 1], there)
     np.testing.assert_allclose(x[..., 0][there > 0], (kept - kept.mean()) / kept.std(), rtol=1e-14)
     assert not x[..., 0][there == 0].any()
 
 
-def test_times_go_round_by_the_clock_on_the_wall(tmp_path: Any) -> None:
+def test_times_are_encoded_cyclically_in_local_time(tmp_path: Any) -> None:
     parts = ("minute", "hour", "weekday", "monthday", "yearday", "month")
     when = dt.datetime(2024, 2, 29, 18, 30)
     kind = pa.timestamp("us", "America/New_York")
@@ -174,28 +174,28 @@ def test_times_go_round_by_the_clock_on_the_wall(tmp_path: Any) -> None:
         (1 + 28 / 31) / 12,
     ]
     expected = [f(2 * math.pi * turn) for turn in turns for f in (math.sin, math.cos)]
-    x = encoded(learnt(tmp_path, zoned, Time(parts)), zoned)
+    x = encode(fit_info(tmp_path, zoned, Time(parts)), zoned)
     np.testing.assert_allclose(x[0], expected, atol=1e-12)
     assert not x[1].any()
     day = pa.array([dt.date(1960, 1, 3), dt.date(2023, 12, 31)])  # both a Sunday
     np.testing.assert_allclose(
-        encoded(learnt(tmp_path, day), day)[:, :2], [[math.sin(12 * math.pi / 7), math.cos(12 * math.pi / 7)]] * 2
+        encode(fit_info(tmp_path, day), day)[:, :2], [[math.sin(12 * math.pi / 7), math.cos(12 * math.pi / 7)]] * 2
     )
 
 
-def test_only_training_rows_that_weigh_something_teach(tmp_path: Any) -> None:
+def test_encoder_ignores_validation_and_zero_weight_rows(tmp_path: Any) -> None:
     extra = {"v": [False] * 4 + [True] * 2, "w": [1.0, 2.0, 1.0, 0.0, 1.0, 1.0]}
     options = {"extra": extra, "valid_column": "v", "weight": "w"}
-    text = learnt(tmp_path, ["a", "b", "a", "zero", "held out", "held out"], **options)
-    assert encoded(text, ["a", "b", "zero", "held out"])[:, 0].tolist() == [2, 3, 1, 1]
-    number = learnt(tmp_path, [1.0, 3.0, 2.0, 500.0, 900.0, 900.0], Number(), **options)
-    np.testing.assert_allclose(encoded(number, [2.0, 3.0])[:, 0], [0, 1 / np.std([1, 2, 3])], atol=1e-15)
+    text = fit_info(tmp_path, ["a", "b", "a", "zero", "held out", "held out"], **options)
+    assert encode(text, ["a", "b", "zero", "held out"])[:, 0].tolist() == [2, 3, 1, 1]
+    number = fit_info(tmp_path, [1.0, 3.0, 2.0, 500.0, 900.0, 900.0], Number(), **options)
+    np.testing.assert_allclose(encode(number, [2.0, 3.0])[:, 0], [0, 1 / np.std([1, 2, 3])], atol=1e-15)
     assert text.class_counts == (2, 1)
 
 
-def test_what_is_learnt_does_not_depend_on_the_partitions(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sparkdl.data.stats.quantiles.LEAST", 1000)
-    monkeypatch.setattr("sparkdl.data.stats.quantiles.MOST", 1000)
+def test_encoder_is_independent_of_partitioning(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sparkdl.data.stats.quantiles.MIN_ROWS", 1000)
+    monkeypatch.setattr("sparkdl.data.stats.quantiles.MAX_ROWS", 1000)
     rows = 5000  # more than the sample for quantiles holds
     table = pa.table(
         {
@@ -209,7 +209,7 @@ def test_what_is_learnt_does_not_depend_on_the_partitions(monkeypatch: pytest.Mo
     )
     packing = resolve(spec, table.schema)
 
-    def found(pieces: list[pa.Table]) -> dict[str, Any]:
+    def actual(pieces: list[pa.Table]) -> dict[str, Any]:
         stats = Stats()
         for place, piece in enumerate(pieces):
             note = next(b.note for b in pack_batches(piece.to_batches(), packing, Placement.of(2), place) if b.note)
@@ -219,10 +219,10 @@ def test_what_is_learnt_does_not_depend_on_the_partitions(monkeypatch: pytest.Mo
 
     cuts = [0, 2000, 2001, rows]
     pieces = [table.slice(a, b - a) for a, b in pairwise(cuts)]
-    assert found([table]) == found(pieces) == found(pieces[::-1])
+    assert actual([table]) == actual(pieces) == actual(pieces[::-1])
 
 
-def test_dates_do_not_stand_for_times_whose_hour_counts(tmp_path: Path) -> None:
+def test_dates_are_rejected_if_the_model_uses_the_hour(tmp_path: Path) -> None:
     times = np.arange("2020-01-01", "2020-01-05", dtype="datetime64[h]")
     table = pa.table(
         {"t": times.astype("datetime64[us]"), "n": times.astype(np.int64) % 5, "y": np.arange(96) % 24 // 12}
@@ -230,9 +230,7 @@ def test_dates_do_not_stand_for_times_whose_hour_counts(tmp_path: Path) -> None:
     dates = table.set_column(0, "t", table["t"].cast(pa.date32()))
     with spool_local(table.to_batches(), DataSpec(("t", "n"), "y"), 1, tmp_path) as shards:
         info = shards.info
-    with pytest.raises(
-        DataError, match="column 't' holds dates, but the model was trained on times, by their hour, too"
-    ):
+    with pytest.raises(DataError, match="column 't' holds dates, but the model was trained on timestamps, whose hour"):
         info.checked(resolve(info.scoring_spec, dates.schema))
     days = DataSpec(("t", "n"), "y", columns={"t": Time(("weekday",))})
     with spool_local(table.to_batches(), days, 1, tmp_path) as shards:
@@ -251,102 +249,102 @@ def test_a_vocabulary_stays_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert counts.forgotten + sum(table["count"].to_pylist()) == 10_000
 
 
-def test_an_index_once_given_stays() -> None:
+def test_growing_a_vocabulary_keeps_existing_indices() -> None:
     def counts(*values: str) -> pa.Table:
-        found = Counts()
-        found.add(pa.array(values), np.ones(len(values), int))
-        return found.table()
+        actual = Counts()
+        actual.add(pa.array(values), np.ones(len(values), int))
+        return actual.table()
 
     old = Vocabulary.fit(counts("b", "b", "a"))
     new = Vocabulary.fit(counts("z", "z", "z", "a", "y"), known=old)
     assert new.values.to_pylist() == ["b", "a", "z", "y"]
     assert Vocabulary.fit(counts("z", "z", "y"), size=3, known=old).values.to_pylist() == ["b", "a", "z"]
     assert Vocabulary.fit(counts("z"), size=1, known=old).values.to_pylist() == ["b", "a"]
-    with pytest.raises(TypeError, match="string then, int64 now"):
+    with pytest.raises(TypeError, match="must have the type string; got int64"):
         Vocabulary.fit(pa.table({"value": [1], "count": [1]}), known=old)
 
 
-def test_codes_tell_texts_apart() -> None:
+def test_distinct_strings_have_distinct_codes() -> None:
     texts = ["", "\0", "\0\0", "a", "a\0", "ab", "x" * 64, "x" * 65, "x" * 64 + "y", "x" * 200, "é", "日本"]
     codes = codes_of(pa.array(texts))
     assert len({*codes.tolist()}) == len(texts)
     assert codes_of(pa.array([*texts, "more"]).slice(3, 4)).tolist() == codes[3:7].tolist()
-    assert [int(codes_of(pa.array([text]))[0]) for text in texts] == codes.tolist()  # whatever stands beside them
+    assert [int(codes_of(pa.array([text]))[0]) for text in texts] == codes.tolist()  # independent of the batch
 
 
-def test_further_data_may_come_in_other_types(tmp_path: Any) -> None:
-    number = learnt(tmp_path, pa.array([1, 2, 3, 4], pa.int64()), Number())
-    expected = encoded(number, pa.array([1, 4], pa.int64()))
+def test_scoring_accepts_compatible_column_types(tmp_path: Any) -> None:
+    number = fit_info(tmp_path, pa.array([1, 2, 3, 4], pa.int64()), Number())
+    expected = encode(number, pa.array([1, 4], pa.int64()))
     for column in (pa.array([1, 4], pa.int8()), pa.array([1.0, 4.0], pa.float32()), pa.array([" 1", "4"])):
-        np.testing.assert_array_equal(encoded(number, column), expected)
-    assert encoded(number, pa.nulls(2)).tolist() == encoded(number, pa.array([None, None], pa.int64())).tolist()
-    category = learnt(tmp_path, ["a", "b"])
-    assert encoded(category, pa.array(["b", "x"]).dictionary_encode())[:, 0].tolist() == [3, 1]
-    assert encoded(category, pa.nulls(1)).tolist() == [[0]]
+        np.testing.assert_array_equal(encode(number, column), expected)
+    assert encode(number, pa.nulls(2)).tolist() == encode(number, pa.array([None, None], pa.int64())).tolist()
+    category = fit_info(tmp_path, ["a", "b"])
+    assert encode(category, pa.array(["b", "x"]).dictionary_encode())[:, 0].tolist() == [3, 1]
+    assert encode(category, pa.nulls(1)).tolist() == [[0]]
     with pytest.raises(
         DataError, match=r"'c' holds whole numbers, but the model was trained on strings.*type that it had"
     ):
-        encoded(category, [1, 2])
-    with pytest.raises(DataError, match=r"column 'c': no number in 1.*: many"):
-        encoded(number, ["1", "many"])
+        encode(category, [1, 2])
+    with pytest.raises(DataError, match=r"column 'c': not a number in 1.*: many"):
+        encode(number, ["1", "many"])
 
 
 @pytest.mark.parametrize(
     ("column", "kind", "words"),
     [
-        ([["a"]] * 2, None, r"column 'c' holds lists \(.*kind = \"categories\", length = 50"),
+        ([["a"]] * 2, None, r"column 'c' holds lists \(.*kind=\"categories\" and length=50"),
         ([[["a"]]] * 2, Categories(length=2), "column 'c' holds lists of lists.*Flatten"),
-        ([["a"]] * 2, Categories(), "say in data.columns how long its lists may be"),
-        ([["a"]] * 2, Category(), 'kind = "category" needs one value a row'),
-        (["a", "b"], Categories(length=2), 'kind = "categories" needs a column of lists'),
-        (["2024-01-01"] * 2, Time(), "column 'c' has type string, not a time. Convert it first, as with to_timestamp"),
-        ([1.5, 2.0], Category(), "column 'c': no whole number in 1"),
-        ([dt.date(2024, 1, 1)] * 2, Category(), "categories are strings, whole numbers or booleans"),
-        ([dt.date(2024, 1, 1)] * 2, Number(), "it is no number. Convert"),
+        ([["a"]] * 2, Categories(), "needs a maximum list length"),
+        ([["a"]] * 2, Category(), 'kind "category" needs one value per row'),
+        (["a", "b"], Categories(length=2), 'kind "categories" needs a column of lists'),
+        ([20240101] * 2, Time(), "column 'c' has type int64, not a time. Convert it"),
+        ([1.5, 2.0], Category(), "column 'c': not an integer in 1"),
+        ([dt.date(2024, 1, 1)] * 2, Category(), "must hold strings, integers or booleans"),
+        ([dt.date(2024, 1, 1)] * 2, Number(), "must hold numbers. Convert"),
         ([1.0, math.inf], Number(), "column 'c': infinite in 1"),
-        (pa.nulls(2), None, "column 'c' has type null, of which no feature is made. Leave it out"),
-        ([b"a", b"b"], Number(), "column 'c' has type binary, but it is no number"),
+        (pa.nulls(2), None, "column 'c' has type null, which is not supported as a feature"),
+        ([b"a", b"b"], Number(), "column 'c' has type binary, but must hold numbers"),
     ],
     ids=str,
 )
-def test_what_is_no_feature_is_said_in_a_sentence(tmp_path: Any, column: Any, kind: Any, words: str) -> None:
+def test_unsupported_feature_types_are_rejected(tmp_path: Any, column: Any, kind: Any, words: str) -> None:
     with pytest.raises(DataError, match=words):
-        learnt(tmp_path, column, kind)
+        fit_info(tmp_path, column, kind)
 
 
 @pytest.mark.parametrize(
     ("column", "words"),
     [
-        ([f"id {i}" for i in range(200)], "'c' has 200 different values in 200 rows. Is it an identifier"),
+        ([f"id {i}" for i in range(200)], "'c' has 200 different values in 200 rows. If it is an identifier"),
         (
             ["7", "8.5", "12", "-3"] * 24 + ["n/a"],
-            r"99% of its values are numbers.*kind = \"number\" \}, and add 'n/a'",
+            r"99% of its values are numbers.*kind to \"number\".*correct 'n/a'",
         ),
         (["85123", "71053", "84406", "22752"] * 24 + ["85123A", "POST", "D", "M"], ""),
-        (["1,5", "2.000,25"] * 3, r"holds numbers with a decimal comma.*decimal = \",\" \}"),
-        (["2024-05-01", "2024-05-02 10:00"] * 3, "'c' is text and was taken as a category, but holds dates"),
+        (["1,5", "2.000,25"] * 3, r"holds numbers with a decimal comma.*decimal to \",\""),
+        (["2024-05-01", "2024-05-02 10:00"] * 3, "'c' is text and is treated as a category, but holds dates"),
         (pa.array([None] * 4, pa.string()), "'c' has no value in any training row"),
         (["a", "b"] * 100, ""),
         ([f"id {i}" for i in range(20)], ""),
     ],
     ids=["identifier", "numbers", "codes", "comma", "dates", "empty", "fine", "few"],
 )
-def test_what_looks_like_a_mistake_is_told(tmp_path: Any, column: Any, words: str, caplog: Any) -> None:
-    learnt(tmp_path, column)
+def test_suspicious_columns_give_a_warning(tmp_path: Any, column: Any, words: str, caplog: Any) -> None:
+    fit_info(tmp_path, column)
     warned = [record.message for record in caplog.records if record.message.startswith("column")]
     assert len(warned) == bool(words)
     if words:
         assert re.search(words, warned[0])
 
 
-def test_validation_rows_are_taken_as_the_training_rows(tmp_path: Any) -> None:
+def test_validation_columns_use_the_training_kinds(tmp_path: Any) -> None:
     train = pa.table({"n": [1, 2, 3, 4], "c": ["a", "b", "a", "b"], "y": [0, 1, 0, 1]})
     valid = pa.table({"n": ["3", "4"], "c": ["b", "x"], "y": [0, 1]})
     spec = DataSpec(("n", "c"), "y")
     with spool_local(train.to_batches(), spec, 1, tmp_path, valid=valid.to_batches()) as shards:
         assert shards.info.valid_rows == 2
     other = valid.set_column(1, "c", pa.array([1, 2]))
-    with pytest.raises(DataError, match="'c' holds whole numbers, but the training data hold strings"):
+    with pytest.raises(DataError, match="'c' holds whole numbers, but the training data has strings"):
         spool_local(train.to_batches(), spec, 1, tmp_path, valid=other.to_batches())
 
 

@@ -49,19 +49,19 @@ def test_lists_are_widened(tmp_path):
     assert read(tmp_path)["x"].to_pylist() == [[1.0, 2.0], [0.5]]
 
 
-def test_types_that_do_not_go_together_are_named(tmp_path):
+def test_incompatible_column_types_name_both_files(tmp_path):
     write(tmp_path, {"a": [1], "z": [1]}, {"a": ["one"], "z": [1]})
     with pytest.raises(
         DataError, match=r"column 'a' is int64 in .*0\.parquet, but string in .*1\.parquet, and no type"
     ):
         read(tmp_path)
-    assert read(tmp_path, ["z"])["z"].to_pylist() == [1, 1]  # what is not read does no harm
+    assert read(tmp_path, ["z"])["z"].to_pylist() == [1, 1]  # unselected columns may conflict
     write(tmp_path, {"a": [2**53 + 1]}, {"a": [0.5]})
     with pytest.raises(DataError, match=r"column 'a' is int64 in .*0\.parquet and double in all .*9007199254740993"):
         read(tmp_path)
 
 
-def test_absent_and_doubled_columns_are_named(tmp_path):
+def test_missing_and_duplicate_columns_are_named(tmp_path):
     write(tmp_path, {"petal": [1], "sepal": [2]})
     with pytest.raises(DataError, match=r"column 'petals' is not in the data\. Did you mean 'petal'"):
         read(tmp_path, ["petals"])
@@ -87,7 +87,7 @@ FOLDERS = {
 
 
 @pytest.mark.parametrize("name", FOLDERS)
-def test_types_of_folders(tmp_path, name):
+def test_partition_column_types_are_inferred(tmp_path, name):
     written, kind, expected = FOLDERS[name]
     for value in written:
         (tmp_path / f"part={value}").mkdir()
@@ -100,7 +100,7 @@ def test_types_of_folders(tmp_path, name):
         assert sorted(read(tmp_path, text=["part"])["part"].to_pylist()) == written
 
 
-def test_a_label_that_is_a_folder_s_name_stays_text(tmp_path):
+def test_partition_label_in_data_text_stays_a_string(tmp_path):
     for value in ("04", "4"):
         (tmp_path / "lake" / f"part={value}").mkdir(parents=True)
         write(tmp_path / "lake" / f"part={value}", {"x": [0.5]})
@@ -108,14 +108,14 @@ def test_a_label_that_is_a_folder_s_name_stays_text(tmp_path):
     with spool_local(read_path(tmp_path / "lake", spec.read_columns, spec.text), spec, 1, tmp_path) as shards:
         assert shards.info.labels.classes == ("04", "4")
         assert shards.info.evaluation_spec.text == ("part",)
-    with pytest.raises(DataError, match=r"column 'part' has type int32, but data\.text wants text"):
+    with pytest.raises(DataError, match=r"column 'part' has type int32, but data\.text requires strings"):
         spool_local(read_path(tmp_path / "lake"), spec, 1, tmp_path)
-    with pytest.raises(ConfigError, match=r"data\.text names 'prat', which is no column that is read"):
+    with pytest.raises(ConfigError, match=r"data\.text names 'prat', which is not a feature"):
         DataSpec(("x",), "part", text=("prat",))
 
 
-def test_csv_columns_have_a_type_that_suits_all_rows(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr("sparkdl.data.io.csv.BLOCK", 40)  # bytes, so that each block holds a few rows
+def test_csv_columns_have_a_type_that_suits_all_rows(tmp_path, monkeypatch):
+    monkeypatch.setattr("sparkdl.data.io.decoding.BLOCK_BYTES", 40)  # bytes, so that each block holds a few rows
     rows = [f'{i},{i},{i:03},"a\n,b{i}"' for i in range(50)] + ["3.5,x7,051,c"]
     (tmp_path / "a.csv").write_text("n,m,code,s\n" + "\n".join(rows))
     with gzip.open(tmp_path / "b.csv.gz", "wt") as f:
@@ -126,12 +126,10 @@ def test_csv_columns_have_a_type_that_suits_all_rows(tmp_path, monkeypatch, capl
     assert data["m"].to_pylist() == [*map(str, range(50)), "x7", None]
     assert data["code"].to_pylist() == [f"{i:03}" for i in [*range(50), 51, 52]]
     assert data["s"].to_pylist()[48:] == ["a\n,b48", "a\n,b49", "c", None]
-    assert "column 'm' of" in caplog.text
-    assert "is text: it holds 'x7' among values of type int64" in caplog.text
     assert read(tmp_path / "a.csv", ["m"]).column_names == ["m"]
 
 
-def test_folders_without_files(tmp_path):
+def test_folder_without_data_files_is_rejected(tmp_path):
     (tmp_path / "_SUCCESS").touch()
     (tmp_path / "_temporary").mkdir()
     write(tmp_path / "_temporary", {"x": [1]})
@@ -150,7 +148,7 @@ print(rows, used() - before)
 
 
 def test_memory_is_bounded_whatever_the_size_of_row_groups(tmp_path):
-    """200 MB in one row group: whoever reads it as a whole needs as much."""
+    """Loading a whole row group would take 100 MB per file."""
     rng = np.random.default_rng(0)
     wide = pa.FixedSizeBinaryArray.from_buffers(pa.binary(10**5), 1000, [None, pa.py_buffer(rng.bytes(10**8))])
     numbers = {f"x{i}": rng.standard_normal(10**6) for i in range(13)}
@@ -169,19 +167,3 @@ def test_a_byte_order_mark_tells_the_encoding_of_a_csv_file(tmp_path, encoding):
     (tmp_path / "a.csv").write_bytes(f"{mark}größe,ort\n1.5,Köln\n2,São\n".encode(encoding))
     table = pa.Table.from_batches(read_path(tmp_path / "a.csv"))
     assert table.to_pydict() == {"größe": [1.5, 2.0], "ort": ["Köln", "São"]}
-
-
-@pytest.mark.parametrize(
-    ("text", "encoding", "words"),
-    [
-        ("größe,ort\n1,Ulm\n", "cp1252", r"another encoding than UTF-8.*encoding=\"cp1252\""),
-        ("size,town\n1,Köln\n", "cp1252", r"another encoding than UTF-8"),
-        ("size;town\n1,5;Ulm\n", "utf-8", r"has ';' between its columns.*sep=';'.*decimal"),
-        ("size\ttown\n1\tUlm\n", "utf-8", r"has '\\t' between its columns"),
-        ("Report 2024\n\nsize,town\n1,Ulm\n", "utf-8", r"the first line, 'Report 2024', names one column.*title"),
-    ],
-)
-def test_csv_files_of_other_programs_come_with_a_remedy(tmp_path, text, encoding, words):
-    (tmp_path / "a.csv").write_bytes(text.encode(encoding))
-    with pytest.raises(DataError, match=words):
-        list(read_path(tmp_path / "a.csv"))

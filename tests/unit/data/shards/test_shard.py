@@ -1,4 +1,4 @@
-"""A shard's file: what goes in comes out, by hash, exactly, in bounded memory; and a wrong file is noticed."""
+"""Writing, reading and validation of shard files."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ROWS = 1000
 
 
 def blocks(rows=ROWS, label="int", weight=True, seed=0, shape=(2, 3), block_rows=90):
-    """Packed rows in which everything follows from x[0, 0], a number of the row."""
+    """Create packed rows whose values all derive from the row number in x[0, 0]."""
     rng = np.random.default_rng(seed)
     x = rng.integers(0, 1000, (rows, int(np.prod(shape)))).astype(np.int16)
     x[:, 0] = np.arange(rows)
@@ -67,7 +67,7 @@ def expected_labels(label, number):
 
 @pytest.mark.parametrize("label", ["int", "float", "string", "vector"])
 @pytest.mark.parametrize("batch_bytes", [1, 5000, 1 << 30])
-def test_rows_come_out_as_they_went_in(tmp_path, label, batch_bytes):
+def test_rows_round_trip_through_a_shard(tmp_path, label, batch_bytes):
     x, parts = blocks(label=label)
     piece = write(tmp_path / "a.arrow", parts, batch_bytes)
     assert piece.rows == ROWS
@@ -87,7 +87,7 @@ def test_rows_come_out_as_they_went_in(tmp_path, label, batch_bytes):
         assert sorted(everything.tolist()) == list(range(ROWS))
 
 
-def test_the_order_is_that_of_the_hashes_whatever_the_order_of_arrival(tmp_path):
+def test_rows_are_read_in_hash_order(tmp_path):
     _, parts = blocks()
     hashes = np.concatenate([p.column("h").to_numpy() for p in parts])
     number = np.concatenate([np.frombuffer(b"".join(p.column("x").to_pylist()), np.int16)[::6] for p in parts])
@@ -109,7 +109,7 @@ def test_chunks_go_through_all_rows_once_in_order(made, rows):
         np.testing.assert_array_equal(np.concatenate([getattr(c, name) for c in chunks]), getattr(whole, name))
 
 
-def test_rows_without_weights(tmp_path):
+def test_weights_are_optional(tmp_path):
     _, parts = blocks(weight=False)
     with Shard.open(write(tmp_path / "a.arrow", parts)) as shard:
         assert shard.gather(np.arange(3)).w is None
@@ -141,7 +141,7 @@ def test_closing_releases_the_map(made):
     assert piece.path not in maps.read_text()
 
 
-def test_no_rows_no_file(tmp_path):
+def test_empty_shard_creates_no_file(tmp_path):
     piece = ShardWriter(str(tmp_path / "none.arrow")).close()
     assert piece == Piece("", 0, 0, 0)
     assert list(tmp_path.iterdir()) == []
@@ -168,7 +168,7 @@ write_hashes = [0]
 
 
 @pytest.mark.parametrize("damage", [Path.unlink, cut, lambda p: p.write_bytes(b""), swap_hash])
-def test_a_missing_or_wrong_file_is_noticed(tmp_path, damage):
+def test_a_missing_or_wrong_file_is_detected(tmp_path, damage):
     _, parts = blocks()
     write_hashes[0] = int(parts[0].column("h")[0].as_py())
     piece = write(tmp_path / "a.arrow", parts)
@@ -178,7 +178,7 @@ def test_a_missing_or_wrong_file_is_noticed(tmp_path, damage):
         Shard.open(piece)
 
 
-def test_a_file_of_other_rows_is_noticed(tmp_path):
+def test_checksum_mismatch_is_detected(tmp_path):
     piece, other = (write(tmp_path / f"{s}.arrow", blocks(seed=s)[1]) for s in (0, 1))
     with pytest.raises(ShardMissing, match=rf"1\.arrow holds 1000 rows with checksum {other.checksum:x}; expected"):
         Shard.open(piece._replace(path=other.path))
@@ -248,7 +248,7 @@ def test_a_task_that_fails_leaves_nothing_behind(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_second_attempt_never_touches_the_first_one_s_file(tmp_path):
+def test_retried_task_writes_a_new_file(tmp_path):
     _, parts = blocks()
     handles = []
     for _ in range(2):
@@ -269,7 +269,7 @@ def test_files_are_private(tmp_path):
 
 @pytest.mark.parametrize("batch_bytes", [1000, 10**6])
 def test_a_full_disk_is_named_and_nothing_is_left_on_it(tmp_path, monkeypatch, batch_bytes):
-    """Met while rows arrive, or with the last ones."""
+    """The disk may fill up during a write or on closing."""
     if not os.path.exists("/dev/full"):
         pytest.skip("this system has no /dev/full")
     _, parts = blocks(shape=(2, 300))

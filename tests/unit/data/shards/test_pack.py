@@ -1,4 +1,4 @@
-"""Rows of any column type become exact arrays with stable hashes, or a fault that names column, reason and row."""
+"""Packing, validation and hashing of rows, and their statistics."""
 
 from __future__ import annotations
 
@@ -26,18 +26,9 @@ from sparkdl.data.shards.wire import from_wire, to_wire
 from sparkdl.data.stats.dataset import Stats, complaint
 from sparkdl.data.stats.moments import Moments
 from sparkdl.errors import DataError
+from tests.support.arrow_vectors import VECTOR, dense, sparse
 
-VECTOR = pa.struct([("type", pa.int8()), ("size", pa.int32()), ("indices", pa.list_(pa.int32())),
-                    ("values", pa.list_(pa.float64()))])  # fmt: skip
 SPEC = DataSpec(("x",), "y")
-
-
-def dense(*values):
-    return {"type": 1, "size": None, "indices": None, "values": list(values)}
-
-
-def sparse(size, items):
-    return {"type": 0, "size": size, "indices": list(items), "values": list(items.values())}
 
 
 def batch(x, kind=None, y=None, **more):
@@ -47,14 +38,14 @@ def batch(x, kind=None, y=None, **more):
     return pa.RecordBatch.from_pydict({"x": x, "y": y, **more})
 
 
-def placed(parts):
+def to_placement(parts):
     return Placement.of(parts) if isinstance(parts, int) else parts
 
 
 def pack(data, spec=SPEC, parts=1, **options):
-    """(blocks of rows, statistics) of one batch or several."""
+    """Pack one or more batches and return (row blocks, statistics)."""
     batches = data if isinstance(data, list) else [data]
-    blocks = list(pack_batches(batches, resolve(spec, batches[0].schema), placed(parts), **options))
+    blocks = list(pack_batches(batches, resolve(spec, batches[0].schema), to_placement(parts), **options))
     assert [b.note is None for b in blocks] == [True] * (len(blocks) - 1) + [False]
     return blocks[:-1], Stats.from_json(blocks[-1].note)
 
@@ -77,7 +68,7 @@ def arrays(blocks):
     )
 
 
-def found(stats):
+def list_problems(stats):
     return {key: finding.rows for key, finding in stats.found.items()}
 
 
@@ -141,7 +132,7 @@ def test_dense_and_sparse_vectors_are_the_same(rows):
         assert h.tolist() == arrays(same)[2].tolist()
 
 
-def test_scalar_columns_stand_side_by_side():
+def test_scalar_columns_are_stacked():
     table = pa.RecordBatch.from_pydict(
         {"a": [1, 2**53 + 1], "b": pa.array([True, False]), "c": pa.array([3, 4], pa.uint8()), "y": [0, 1]}
     )
@@ -154,7 +145,7 @@ def test_scalar_columns_stand_side_by_side():
     assert x.tolist() == [[0.2, 3, 1], [0.7, 4, 0]]
 
 
-def test_columns_of_several_types_keep_each_its_own():
+def test_mixed_columns_keep_their_dtypes():
     """Four bytes for each of these numbers, and one for the flag; a float32 could not tell the last two rows apart."""
     table = pa.RecordBatch.from_pydict(
         {
@@ -180,7 +171,7 @@ def test_columns_of_several_types_keep_each_its_own():
     np.testing.assert_array_equal(left, x[[0, 2]] + [[0, 0, 0, 0], [7 - 2**31 + 2, 0, 0, 0]])
 
 
-def test_nested_lists_with_a_declared_shape():
+def test_nested_lists_take_the_declared_shape():
     values = np.arange(2 * 2 * 3 * 4).reshape(2, 2, 3, 4)
     kind = pa.list_(pa.list_(pa.list_(pa.float64())))
     x, _, _ = arrays(pack(batch(values.tolist(), kind), replace(SPEC, shape=(2, 3, 4)))[0])
@@ -220,7 +211,7 @@ def test_images_are_decoded():
     assert x.shape == (1, 4, 5, 3)
 
 
-def test_images_are_brought_to_one_size():
+def test_images_are_resized():
     large, small = np.full((8, 12, 3), 200, np.uint8), np.full((2, 2, 3), 50, np.uint8)
     for how in ("stretch", "crop"):
         x, _, _ = arrays(pack(batch([png(large), png(small)]), replace(IMAGES, shape=(4, 5, 3), resize=how))[0])
@@ -236,19 +227,19 @@ def test_images_of_spark_are_unpacked():
     table = pa.record_batch({"x": values, "y": pa.array([0, 1, 0, 1], pa.int32())})
     shards, stats = pack(table, replace(IMAGES, image="spark"))
     np.testing.assert_array_equal(arrays(shards)[0], [pixels])
-    assert found(stats) == {("x", "not an image"): 2, ("x", "null"): 1}
-    assert stats.found["x", "not an image"].text.startswith("a.png: not an image of 8 bits: mode -1")
+    assert list_problems(stats) == {("x", "not an image"): 2, ("x", "null"): 1}
+    assert stats.found["x", "not an image"].text.startswith("a.png: not a valid 8-bit image: mode -1")
 
 
 @pytest.mark.parametrize(
     ("spec", "remedy"),
     [
-        ({"shape": (4, 5, 3)}, 'Bring all images to data.shape with data.resize = "crop" or "stretch"'),
-        ({}, r"say with data.shape which size is right.* data.resize = .* data.channels"),
+        ({"shape": (4, 5, 3)}, 'Resize images to data.shape with data.resize = "crop" or "stretch"'),
+        ({}, r"Set data.shape.* data.resize = .* data.channels"),
         ({"shape": (4, 5, 3), "handle_invalid": "keep"}, 'data.resize = "crop"'),
     ],
 )
-def test_images_of_other_sizes_have_their_remedy(spec, remedy):
+def test_wrong_image_size_suggests_resizing(spec, remedy):
     packing = resolve(replace(IMAGES, **spec), batch([b""]).schema)
     good = np.zeros((4, 5, 3), np.uint8)
     _, stats = pack(batch([png(good), png(good[:2])]), packing.spec)
@@ -256,11 +247,11 @@ def test_images_of_other_sizes_have_their_remedy(spec, remedy):
     assert re.search(remedy, text)
 
 
-def test_broken_and_odd_images_are_faults():
+def test_corrupt_and_misshapen_images_are_reported():
     good = np.zeros((4, 5, 3), np.uint8)
     data = batch([png(good), b"no image", png(good)[:-30], None, png(good[:2])])
     _, stats = pack(data, IMAGES)
-    assert found(stats) == {("x", "not an image"): 2, ("x", "null"): 1}
+    assert list_problems(stats) == {("x", "not an image"): 2, ("x", "null"): 1}
     assert {shape: f.rows for (_, shape), f in stats.sizes.items()} == {(4, 5, 3): 1, (2, 5, 3): 1}
     assert stats.dropped == 4
     _, stats = pack(data, replace(IMAGES, shape=(4, 5, 3)))
@@ -290,12 +281,12 @@ def test_class_labels_keep_type_and_value(name):
     assert {type(v) for v in stats.labels} == {type(v) for v in values}
 
 
-def test_labels_beyond_64_bits_are_refused():
-    with pytest.raises(DataError, match=r"a whole number has more than 64 bits .* Cast its column to a string"):
+def test_labels_beyond_64_bits_are_rejected():
+    with pytest.raises(DataError, match=r"an integer has more than 64 bits .* Cast its column to a string"):
         pack(batch([[1.0]], y=pa.array([2**63], pa.uint64())))
 
 
-def test_values_as_targets():
+def test_regression_targets_are_stored_exactly():
     values = replace(SPEC, target="values")
     assert arrays(pack(batch([[1.0], [2.0]], y=pa.array([1, 2])), values)[0])[1] == [1.0, 2.0]
     blocks, stats = pack(batch([[1.0], [2.0]], y=[[0.1, 1.0], [2.0, 3.0]]), values)
@@ -325,10 +316,10 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("name", FAULTS)
-def test_faults_are_found_and_their_rows_left_out(name):
+def test_invalid_rows_are_reported_and_dropped(name):
     values, kind, key, text = FAULTS[name]
     blocks, stats = pack([batch(values, kind), batch(values[:1], kind)], place=3)
-    assert found(stats) == {key: 1}
+    assert list_problems(stats) == {key: 1}
     assert (stats.rows, stats.dropped) == (3, 1)
     assert stats.found[key][1:3] == (3, 1)  # partition, row
     assert text is None or stats.found[key].text == text
@@ -346,16 +337,16 @@ RAGGED = {
 
 
 @pytest.mark.parametrize("name", RAGGED)
-def test_a_wrong_length_is_a_fault_where_one_is_declared(name):
+def test_length_must_match_the_declared_shape(name):
     values, kind, size = RAGGED[name]
     _, stats = pack([batch(values, kind)] * 2, replace(SPEC, shape=(size,)))
-    assert found(stats) == {("x", "wrong length"): 2}
+    assert list_problems(stats) == {("x", "wrong length"): 2}
     assert stats.found["x", "wrong length"].text.endswith(f", expected {size}")
 
 
 @pytest.mark.parametrize("name", RAGGED)
-def test_the_odd_row_is_blamed_also_where_it_comes_first(name):
-    """Nobody has declared a length: that of the most rows is the right one."""
+def test_minority_length_is_reported_even_in_the_first_row(name):
+    """Without a declared shape, the most common length counts as correct."""
     values, kind, _ = RAGGED[name]
     for rows, odd in (([values[1]] + [values[0]] * 199, 0), ([values[0]] * 199 + [values[1]], 199)):
         data = batch(rows, kind)
@@ -373,7 +364,7 @@ def test_nulls_of_unknown_length_cannot_be_kept():
     blocks, stats = pack(data, spec)
     assert len(arrays(blocks)[0]) == 1
     text = complaint(stats, resolve(spec, data.schema))
-    assert re.search("column 'x': null in 2.* Say with data.shape how many elements a sample has", text)
+    assert re.search("column 'x': null in 2.* Set data.shape, so that a null sample", text)
 
 
 def test_a_ragged_level_of_nested_lists_is_found():
@@ -381,7 +372,7 @@ def test_a_ragged_level_of_nested_lists_is_found():
     good = [[1, 2, 3], [4, 5, 6]]
     rows = [good, [[1, 2, 3], [4, 5]], [[1, 2, 3]], [[1, 2, 3], None], [[1, 2, 3], [4, None, 6]], None, good]
     blocks, stats = pack(batch(rows, kind), replace(SPEC, shape=(2, 3)))
-    assert found(stats) == {("x", "wrong length"): 2, ("x", "null element"): 2, ("x", "null"): 1}
+    assert list_problems(stats) == {("x", "wrong length"): 2, ("x", "null element"): 2, ("x", "null"): 1}
     assert stats.dropped == 5
     assert {key: finding.row for key, finding in stats.found.items()} == {
         ("x", "wrong length"): 1,  # the outer length of row 2 is seen first, that of row 1 comes before it
@@ -402,10 +393,10 @@ def test_labels_weights_keys_and_flags_are_checked():
     )
     blocks, stats = pack(data, spec)
     faults = [("y", "null"), ("w", "null"), ("w", "negative weight"), ("w", "NaN"), ("k", "null"), ("v", "null")]
-    assert found(stats) == dict.fromkeys(faults, 1)
+    assert list_problems(stats) == dict.fromkeys(faults, 1)
     assert [(b.valid, b.rows.num_rows, b.rows.column("w").to_pylist()) for b in blocks] == [(True, 1, [1.0])]
     _, stats = pack(batch([[1.0]] * 3, y=[0.5, math.nan, math.inf]))
-    assert found(stats) == {("y", "NaN"): 1, ("y", "infinite"): 1}
+    assert list_problems(stats) == {("y", "NaN"): 1, ("y", "infinite"): 1}
 
 
 def test_null_features_kept_as_nan():
@@ -421,7 +412,7 @@ def test_null_features_kept_as_nan():
     np.testing.assert_array_equal(x, [[1], [np.nan]])
     blocks, stats = pack(batch([[1.0, 2.0], [1.0]], y=[None, 1]), keep)
     assert blocks == []
-    assert found(stats) == {("y", "null"): 1, ("x", "wrong length"): 1}
+    assert list_problems(stats) == {("y", "null"): 1, ("x", "wrong length"): 1}
 
 
 @pytest.mark.parametrize(
@@ -436,7 +427,7 @@ def test_null_features_kept_as_nan():
         ("keep", (1,), [[1.0], [1.0, 2.0]], True),
     ],
 )
-def test_which_faults_a_policy_forgives(policy, shape, values, complains):
+def test_handle_invalid_decides_which_problems_raise(policy, shape, values, complains):
     spec = replace(SPEC, handle_invalid=policy, shape=shape)
     data = batch(values, pa.list_(pa.float64()))
     _, stats = pack(data, spec)
@@ -453,32 +444,33 @@ def test_which_faults_a_policy_forgives(policy, shape, values, complains):
         packed_rows(data, scoring)
 
 
-def test_a_fault_of_every_row_is_one_of_the_column():
+def test_error_blames_the_column_if_all_rows_are_invalid():
     data = batch([[], []], pa.list_(pa.float64()))
     text = complaint(pack(data)[1], resolve(SPEC, data.schema))
     assert text == (
-        "2 of 2 rows cannot be used (column 'x': empty in 2). The first: partition 0, row 0, column 'x': no elements. "
-        "That is every row: check how column 'x' was made, or name another one."
+        "2 of 2 rows cannot be used (column 'x': empty in 2). "
+        "First example: partition 0, row 0, column 'x': no elements. "
+        "Every row is affected: check the source of column 'x', or use another column."
     )
 
 
-def test_numbers_that_scaling_brings_into_range_are_no_fault():
+def test_large_values_are_valid_if_scaled_into_range():
     data = batch([1e39, -2e39])
     for spec in (replace(SPEC, scale=1e-30), replace(SPEC, standardize=True), replace(SPEC, dtype="float64")):
         assert not pack(data, spec)[1].found
-    assert found(pack(data, replace(SPEC, scale=10.0))[1]) == {("x", "too large for float32"): 2}
+    assert list_problems(pack(data, replace(SPEC, scale=10.0))[1]) == {("x", "too large for float32"): 2}
     values = batch([[1.0]] * 2, y=[1e39, 0.0])
-    assert found(pack(values, replace(SPEC, target="values"))[1]) == {("y", "too large for float32"): 1}
+    assert list_problems(pack(values, replace(SPEC, target="values"))[1]) == {("y", "too large for float32"): 1}
     assert not pack(values)[1].found
 
 
-def test_the_complaint_counts_and_gives_the_first_example():
+def test_error_has_counts_and_the_first_example():
     data = [batch([[1.0, 2.0], [1.0, math.nan]]), batch([None, [math.nan, 1.0]], pa.list_(pa.float64()))]
     _, stats = pack(data, place=2)
     text = complaint(stats, resolve(SPEC, data[0].schema))
     assert text == (
-        "3 of 4 rows cannot be used (column 'x': NaN in 2; column 'x': null in 1). The first: partition 2, row 1, "
-        "column 'x': [1.0, nan]. Mend the data, or leave such rows out with data.handle_invalid = \"skip\"."
+        "3 of 4 rows cannot be used (column 'x': NaN in 2; column 'x': null in 1). First example: partition 2, row 1, "
+        "column 'x': [1.0, nan]. Fix the data, or drop such rows with data.handle_invalid = \"skip\"."
     )
 
 
@@ -510,7 +502,7 @@ def test_mix64_is_splitmix64():
 
 
 @pytest.mark.parametrize("width", [1, 7, 8, 9, 64, 1000])
-def test_row_hashes_by_hand(width):
+def test_row_hashes_match_the_formula(width):
     x = np.random.default_rng(width).integers(0, 256, (300, width), np.uint8)
     keys = [splitmix((j + 1) * 0x9E3779B97F4A7C15 % 2**64) for j in range(-(-width // 8))]
     for row, h in zip(x[::37], hash_rows(x)[::37], strict=True):
@@ -519,7 +511,7 @@ def test_row_hashes_by_hand(width):
         assert h == splitmix(total % 2**64)
 
 
-def test_hashes_tell_rows_apart():
+def test_similar_rows_have_distinct_hashes():
     """Patterns that defeat weaker mixes: single bits, pairs of signs, swaps."""
     base = np.random.default_rng(0).standard_normal(16)
     rows = [base, -base, base[::-1]]
@@ -624,7 +616,7 @@ def test_blocks_go_to_their_reader(parts, idle):
 
 
 def test_memory_is_bounded_whatever_the_batch():
-    """One batch of 40 MiB leaves in blocks of about 8, without waiting for the end."""
+    """A 40 MiB batch is emitted incrementally, in blocks of about 8 MiB."""
     wide = np.zeros((5, 2**20), np.float64)
     lists = pa.FixedSizeListArray.from_arrays(pa.array(wide.ravel()), 2**20)
     data = pa.RecordBatch.from_arrays([lists, pa.array([0, 1, 0, 1, 0])], ["x", "y"])
@@ -654,7 +646,7 @@ def test_memory_is_bounded_whatever_the_batch():
         (pa.float64(), [0.5, -1e30]),
     ],
 )
-def test_blocks_come_out_of_the_shuffle_as_they_went_in(kind, values):
+def test_shuffle_serialization_round_trips(kind, values):
     data = batch([[v, v, 1] for v in values] * 3, pa.list_(kind), y=[f"label {i}" for i in range(3 * len(values))])
     (block,), _ = pack(data)
     for rows in (block.rows, block.rows.slice(1, 2)):
@@ -664,7 +656,7 @@ def test_blocks_come_out_of_the_shuffle_as_they_went_in(kind, values):
         assert again.schema.equals(rows.schema, check_metadata=True)
 
 
-def test_small_integers_take_little_room():
+def test_small_integers_are_narrowed_for_the_shuffle():
     noise = np.random.default_rng(0).integers(0, 256, (500, 1000))
     sizes = {
         kind: len(to_wire(pack(batch(noise.tolist(), pa.list_(kind)))[0][0].rows)) for kind in (pa.int16(), pa.int64())
@@ -692,7 +684,7 @@ def test_moments_are_exact_whatever_the_order(rows, random):
     mean, std = moments(rows, [])
     shuffled = random.sample(rows, len(rows))
     for got, expected in zip(moments(shuffled, sorted({1, len(rows) // 2})), (mean, std), strict=True):
-        assert got.tolist() == expected.tolist()  # the same bits
+        assert got.tolist() == expected.tolist()  # bitwise identical
     for j in range(2):
         column = [Fraction(r[j]) for r in rows]
         m = sum(column) / len(column)
@@ -731,7 +723,7 @@ def test_equal_weights_change_nothing():
     assert [v.tolist() for v in plain.mean_std()] == [v.tolist() for v in weighted.mean_std()]
 
 
-def test_moments_of_far_away_values():
+def test_moments_are_exact_for_large_means():
     """Sums of squares that cancel would lose everything here: deviation 1 around 1e9."""
     values = [1e9, 1e9 + 1, 1e9 + 2, 1e9 + 1]
     m = Moments(1)
@@ -741,7 +733,7 @@ def test_moments_of_far_away_values():
     assert std[0] == pytest.approx(statistics.pstdev(values), rel=1e-15)
 
 
-def test_moments_leave_out_nan_and_refuse_the_absurd():
+def test_moments_skip_nan_and_reject_overflow():
     m = Moments(2)
     m.add(np.array([[1.0, np.nan], [3.0, 5.0]]))
     assert m.weight.total(2) == [2, 1]
@@ -760,7 +752,7 @@ def test_statistics_survive_json_and_add_up():
     for stats in (a, Stats.from_json(a.to_json())):
         assert (stats.rows, stats.dropped, stats.shapes) == (5, 2, {((1,), ())})
         assert (whole.rows, whole.dropped, whole.shapes) == (5, 2, {((1,), ())})
-        assert found(stats) == found(whole) == {("x", "null"): 1, ("x", "NaN"): 1}
+        assert list_problems(stats) == list_problems(whole) == {("x", "null"): 1, ("x", "NaN"): 1}
         assert stats.labels == whole.labels == {0: 3}
         assert [v.tolist() for v in stats.moments.mean_std()] == [[2.0], [pytest.approx(math.sqrt(2 / 3))]]
     assert a.found["x", "NaN"][1:3] == (1, 1)

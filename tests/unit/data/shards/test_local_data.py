@@ -1,4 +1,4 @@
-"""Arrow data into shards and back without Spark: the same rows in the same order for any number of shards."""
+"""Local sharding gives the same rows in the same order for any number of shards."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def table(rows=600, seed=0, classes=3):
 
 
 def rows_of(shards, split="train"):
-    """(x, y, w) of all shards, in the order of their numbers."""
+    """Concatenate (x, y, w) over all shards, in rank order."""
     parts = []
     for handle in shards.handles:
         reader = ShardReader(handle, shards.info)
@@ -67,22 +67,22 @@ def test_ids_and_batches_do_not_depend_on_the_number_of_shards(tmp_path, parts):
             np.testing.assert_array_equal(np.sort(got, axis=0), np.sort(x[whole[step]], axis=0))
 
 
-def test_rows_that_are_kept_are_those_that_are_read_each_time(tmp_path, monkeypatch):
+def test_cached_batches_equal_uncached_batches(tmp_path, monkeypatch):
     index, spec = np.array([7, 3, 3, 150]), replace(SPEC, valid_fraction=0.2, weight="w", standardize=True)
     with spool(table().append_column("w", pa.array(np.arange(600.0) + 1)), spec, 1, tmp_path) as shards:
-        found = []
+        actual = []
         for most in (reader_module.KEPT_BYTES, 0):
             monkeypatch.setattr(reader_module, "KEPT_BYTES", most)
             reader = ShardReader(shards.handles[0], shards.info)
-            found.append([reader.train_batch(index), *reader.valid_chunks(50)])
-            assert (reader._ready_train is None) is (most == 0)
+            actual.append([reader.train_batch(index), *reader.valid_chunks(50)])
+            assert (reader._cached_train is None) is (most == 0)
             reader.close()
-    for kept, read in zip(*found, strict=True):
+    for kept, read in zip(*actual, strict=True):
         for a, b in zip(kept, read, strict=True):
             np.testing.assert_array_equal(a, b)
 
 
-def test_three_rows_in_five_shards(tmp_path):
+def test_shards_may_outnumber_rows(tmp_path):
     data = table(3, classes=2).set_column(1, "y", pa.array([0, 1, 0]))
     with spool(data, SPEC, 5, tmp_path) as shards:
         assert len(shards.handles) == 5
@@ -98,7 +98,7 @@ def test_three_rows_in_five_shards(tmp_path):
             with_none.close()
 
 
-def test_values_and_labels_are_those_of_the_table(tmp_path):
+def test_shards_preserve_features_and_labels(tmp_path):
     data = table()
     by_x = {tuple(x): y for x, y in zip(data["x"].to_pylist(), data["y"].to_pylist(), strict=True)}
     names = pa.array(["abc"[i] for i in data["y"].to_pylist()])
@@ -136,7 +136,7 @@ def test_a_fraction_of_keys_is_held_out_whatever_the_shards(tmp_path):
     assert 850 < len(kept[0]) < 1150
 
 
-def test_a_column_or_a_second_table_says_what_is_held_out(tmp_path):
+def test_validation_rows_come_from_a_column_or_a_separate_set(tmp_path):
     data = table(200)
     flags = pa.array([i % 4 == 0 for i in range(200)])
     with spool(data.append_column("v", flags), replace(SPEC, valid_column="v", weight="id"), 2, tmp_path) as shards:
@@ -147,7 +147,7 @@ def test_a_column_or_a_second_table_says_what_is_held_out(tmp_path):
         assert sorted(rows_of(shards, "valid")[0].tolist()) == sorted(other["x"].to_pylist())
 
 
-def test_scaling_and_standardising(tmp_path):
+def test_features_are_scaled_then_standardized(tmp_path):
     rng = np.random.default_rng(0)
     x = np.concatenate([rng.normal(1e6, 2.0, (300, 1)), rng.normal(0, 5.0, (300, 1)), np.full((300, 1), 7.0)], axis=1)
     data = pa.table({"a": x[:, 0], "b": x[:, 1], "c": x[:, 2], "y": np.arange(300) % 2, "v": np.arange(300) % 3 == 0})
@@ -164,15 +164,15 @@ def test_scaling_and_standardising(tmp_path):
     np.testing.assert_allclose(np.sort(got, axis=0), np.sort(expected, axis=0), atol=1e-6)
     assert got.dtype == np.float32
     assert (got[:, 2] == 0).all()
-    assert stds[0] == stds[1]  # the same bits
+    assert stds[0] == stds[1]  # bitwise identical
     # Validation rows are seen with the training rows' mean and deviation.
     expected = (-0.5 * x[::3] - train.mean(0)) / [*train[:, :2].std(0), 1.0]
     np.testing.assert_allclose(np.sort(held_out, axis=0), np.sort(expected, axis=0), atol=1e-5)
     np.testing.assert_array_equal(again.preprocess(x), shards.info.preprocess(x))
 
 
-def test_standardising_narrow_columns_far_from_zero(tmp_path):
-    """In float32, in which they come, 1e6 + 0.5 minus the mean would keep hardly two digits."""
+def test_standardization_keeps_precision_for_large_means(tmp_path):
+    """In float32, 1e6 + 0.5 minus the mean would keep only about two digits."""
     x = (1e6 + np.arange(8) / 8).astype(np.float32)
     assert len(set(x)) == 8
     data = pa.table({"x": x, "n": pa.array(range(8), pa.int32()), "y": [0, 1] * 4})
@@ -194,14 +194,14 @@ def test_standardising_follows_the_weights(tmp_path):
         assert shards.info.preprocess.std.tolist() == [math.sqrt(3 / 16)]
 
 
-def test_weights_that_are_all_zero_are_refused(tmp_path):
+def test_weights_that_are_all_zero_are_rejected(tmp_path):
     data = pa.table({"x": [0.0, 1.0, 2.0], "y": [0, 1, 0], "w": [0.0, 0.0, 1.0], "v": [False, False, True]})
     spec = DataSpec(("x",), "y", "w", valid_column="v", standardize=True)
-    with pytest.raises(DataError, match=r"all 2 rows have weight 0 in column 'w'.*leave out data.weight"):
+    with pytest.raises(DataError, match=r"all 2 rows have weight 0 in column 'w'.*remove data.weight"):
         spool(data, spec, 2, tmp_path)
 
 
-def test_channels_are_normalised_by_known_figures(tmp_path):
+def test_channels_are_normalized_by_given_mean_and_std(tmp_path):
     pixels = np.random.default_rng(0).integers(0, 256, (9, 2, 2, 3), np.uint8)
     data = pa.table({"x": [p.tobytes() for p in pixels], "y": np.arange(9) % 2})
     spec = DataSpec(("x",), "y", shape=(2, 2, 3), scale=1 / 255, mean=(0.5, 0.4, 0.3), std=(0.2, 0.25, 0.5))
@@ -213,7 +213,9 @@ def test_channels_are_normalised_by_known_figures(tmp_path):
     np.testing.assert_allclose(np.sort(got, axis=0), np.sort(expected, axis=0), atol=1e-6)
     np.testing.assert_allclose(again.preprocess(pixels), expected, atol=1e-6)
     assert again.spec == spec
-    with pytest.raises(DataError, match=r"data.mean has 1 entries, not one for each channel of samples \(2, 2, 3\)"):
+    with pytest.raises(
+        DataError, match=r"data.mean must have one value per channel, 3 for samples of shape \(2, 2, 3\)"
+    ):
         spool(data, replace(spec, mean=(0.5,), std=(1.0,)), 1, tmp_path)
 
 
@@ -226,7 +228,7 @@ def test_bytes_are_scaled_to_floats(tmp_path):
     np.testing.assert_allclose(x.sum(axis=(1, 2, 3)), 1.0, rtol=1e-6)
 
 
-def test_what_is_known_of_the_data_is_kept_with_a_model(tmp_path):
+def test_data_info_round_trips_through_json(tmp_path):
     with spool(table(), replace(SPEC, weight="id", key=("id",)), 3, tmp_path) as shards:
         info = shards.info
         again = DataInfo.from_json(json.loads(json.dumps(info.to_json())))
@@ -237,7 +239,7 @@ def test_what_is_known_of_the_data_is_kept_with_a_model(tmp_path):
         assert info.evaluation_spec == DataSpec(("x",), "y", "id", shape=(3,), standardize_target=False)
 
 
-def test_a_model_s_labels_and_scaling_are_used_again(tmp_path):
+def test_fitted_labels_and_scaling_are_reused(tmp_path):
     data = table()
     with spool(data, replace(SPEC, standardize=True), 2, tmp_path) as shards:
         info, x = shards.info, rows_of(shards)[0]
@@ -253,7 +255,7 @@ def test_a_model_s_labels_and_scaling_are_used_again(tmp_path):
         spool(data.set_column(0, "x", pa.array([[1.0]] * 600)), info.evaluation_spec, 1, tmp_path, **options)
 
 
-def spoilt(**columns):
+def corrupt_table(**columns):
     data = table(10, classes=2).set_column(1, "y", pa.array([0, 1] * 5))
     for name, values in columns.items():
         data = data.set_column(data.column_names.index(name), name, values)
@@ -263,10 +265,10 @@ def spoilt(**columns):
 X10 = [[float(i)] * 3 for i in range(9)]
 
 BAD = {
-    "NaN": (spoilt(x=pa.array([*X10, [1.0, math.nan, 0.0]])), SPEC, r"1 of 10 rows .*'x': NaN in 1\).*row 9"),
-    "null label": (spoilt(y=pa.array([0, 1] * 4 + [None, 1])), SPEC, "column 'y': null in 1"),
+    "NaN": (corrupt_table(x=pa.array([*X10, [1.0, math.nan, 0.0]])), SPEC, r"1 of 10 rows .*'x': NaN in 1\).*row 9"),
+    "null label": (corrupt_table(y=pa.array([0, 1] * 4 + [None, 1])), SPEC, "column 'y': null in 1"),
     "ragged": (
-        spoilt(x=pa.array([*X10, [1.0]])),
+        corrupt_table(x=pa.array([*X10, [1.0]])),
         replace(SPEC, shape=None),
         "9 samples have 3 elements, but 1 has 1 ",
     ),
@@ -275,22 +277,26 @@ BAD = {
         replace(SPEC, shape=None),
         r"70 samples have 3 elements, but 70 have 4 \(first: partition 0, row 70\)",
     ),
-    "shape": (spoilt(), replace(SPEC, shape=(2, 2)), "3 elements, expected 4"),
-    "one class": (spoilt(y=pa.array([4] * 10)), SPEC, "at least two classes; the label column holds 4 only"),
-    "no rows": (spoilt().slice(0, 0), SPEC, "the data have no rows"),
+    "shape": (corrupt_table(), replace(SPEC, shape=(2, 2)), "3 elements, expected 4"),
+    "one class": (corrupt_table(y=pa.array([4] * 10)), SPEC, "at least two classes; the label column holds 4 only"),
+    "no rows": (corrupt_table().slice(0, 0), SPEC, "the data have no rows"),
     "all skipped": (
-        spoilt(x=pa.array([None] * 10, pa.list_(pa.float64()))),
+        corrupt_table(x=pa.array([None] * 10, pa.list_(pa.float64()))),
         replace(SPEC, handle_invalid="skip"),
         r"no usable row is left: 10 of 10 rows cannot be used \(column 'x': null in 10\)",
     ),
-    "all held out": (spoilt(id=pa.array([True] * 10)), replace(SPEC, valid_column="id"), "all 10 rows are validation"),
-    "missing column": (spoilt(), replace(SPEC, label="z"), "column 'z' is not in the data"),
-    "string": (spoilt(x=pa.array(["a"] * 10)), SPEC, "column 'x' has type string"),
+    "all held out": (
+        corrupt_table(id=pa.array([True] * 10)),
+        replace(SPEC, valid_column="id"),
+        "all 10 rows are validation",
+    ),
+    "missing column": (corrupt_table(), replace(SPEC, label="z"), "column 'z' is not in the data"),
+    "string": (corrupt_table(x=pa.array(["a"] * 10)), SPEC, "column 'x' has type string"),
 }
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_bad_data_are_one_clear_error_and_leave_nothing_behind(tmp_path, name):
+def test_invalid_data_raises_and_leaves_no_files(tmp_path, name):
     data, spec, words = BAD[name]
     batches = data if isinstance(data, list) else data.to_batches() or [pa.RecordBatch.from_pylist([], data.schema)]
     with pytest.raises(DataError, match=words):
@@ -298,25 +304,25 @@ def test_bad_data_are_one_clear_error_and_leave_nothing_behind(tmp_path, name):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_no_batches_at_all(tmp_path):
+def test_empty_input_is_rejected(tmp_path):
     with pytest.raises(DataError, match="the data have no rows"):
         spool([], SPEC, 2, tmp_path)
-    with pytest.raises(ConfigError, match="at least one shard"):
+    with pytest.raises(ConfigError, match="shards must be at least 1"):
         spool(table(), SPEC, 0, tmp_path)
 
 
-def test_different_shapes_in_different_tasks_are_noticed(tmp_path):
-    """Each task takes the length of its first row for the right one; only the whole shows that they differ."""
+def test_different_shapes_in_different_tasks_are_detected(tmp_path):
+    """Each task infers the length from its first row, so only the merged statistics show the mismatch."""
     long = pa.table({"x": [[1.0] * 4] * 6, "y": [0, 1] * 3})
     with pytest.raises(DataError, match=r"10 samples have 3 elements, but 6 have 4 .*data.shape"):
-        spool(spoilt(), replace(SPEC, shape=None), 2, tmp_path, valid=long.to_batches())
+        spool(corrupt_table(), replace(SPEC, shape=None), 2, tmp_path, valid=long.to_batches())
     assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.parametrize(("policy", "rows"), [("skip", 7), ("keep", 10)])
-def test_policies(tmp_path, caplog, policy, rows):
+def test_handle_invalid_controls_which_rows_remain(tmp_path, caplog, policy, rows):
     values = [*X10[:6], [1.0, math.nan, 0.0], None, *X10[6:8]]
-    data = spoilt(
+    data = corrupt_table(
         x=pa.array(values, pa.list_(pa.float64())), y=pa.array([0, 1] * 4 + [None if policy == "skip" else 1, 1])
     )
     with caplog.at_level(logging.WARNING), spool(data, replace(SPEC, handle_invalid=policy), 2, tmp_path) as shards:
@@ -327,12 +333,12 @@ def test_policies(tmp_path, caplog, policy, rows):
     assert "column 'x': NaN in 1" in " ".join(caplog.messages)
 
 
-def test_identical_rows_are_warned_of(tmp_path, caplog):
+def test_shard_skew_from_duplicates_gives_a_warning(tmp_path, caplog):
     data = pa.concat_tables([table(200, classes=2), pa.table({"x": [[1.0] * 3] * 800, "y": [1] * 800, "id": range(800)},
                                                              schema=table(1).schema)])  # fmt: skip
     with caplog.at_level(logging.WARNING):
         spool(data, SPEC, 4, tmp_path).delete()
-    assert "of 1,000 rows, its share is 250: many rows are identical" in " ".join(caplog.messages)
+    assert "of 1,000 rows instead of about 250, because many rows are identical" in " ".join(caplog.messages)
     assert "Name in data.key a column" in " ".join(caplog.messages)
     caplog.clear()
     with caplog.at_level(logging.WARNING):
@@ -354,7 +360,7 @@ def test_deleting_removes_the_files(tmp_path):
 # Files.
 
 
-def test_parquet_folders_with_hive_partitions(tmp_path):
+def test_hive_partitions_become_columns(tmp_path):
     for name, rows in (("day=06", 2), ("day=07", 1), ("day=__HIVE_DEFAULT_PARTITION__", 1)):
         (tmp_path / name / "kind=a%3Db").mkdir(parents=True)
         pq.write_table(table(rows), tmp_path / name / "kind=a%3Db" / "part.parquet")
@@ -391,7 +397,7 @@ def test_nullable_integers_survive(tmp_path):
             assert sorted(shard.gather(np.arange(2)).x[:, 0].tolist()) == [5, big]
 
 
-def test_csv_files(tmp_path):
+def test_csv_files_are_read(tmp_path):
     (tmp_path / "a.csv").write_text("a,b,y\n1,0.5,yes\n2,1.5,no\n3,,yes\n")
     read = pa.Table.from_batches(list(read_path(tmp_path / "a.csv")))
     assert read.to_pydict() == {"a": [1, 2, 3], "b": [0.5, 1.5, None], "y": ["yes", "no", "yes"]}
@@ -410,7 +416,7 @@ def test_damaged_and_missing_files_are_named(tmp_path):
     (tmp_path / "b.parquet").write_bytes(damaged[:100])
     with pytest.raises(DataError, match=r"b\.parquet"):
         list(read_path(tmp_path / "b.parquet"))
-    with pytest.raises(DataError, match=r"nowhere does not exist. Check data.train"):
+    with pytest.raises(DataError, match=r"nowhere does not exist. Check the data path"):
         list(read_path(tmp_path / "nowhere"))
 
 

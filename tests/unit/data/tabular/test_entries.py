@@ -1,4 +1,4 @@
-"""Vectors and arrays whose entries are columns of a table: the same as those columns by themselves."""
+"""Elements of vector and array columns as tabular features."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
-from test_pack import VECTOR, dense, sparse
 
 from sparkdl.data import Category, DataInfo, DataSpec, Number, packed_rows, resolve
 from sparkdl.data.shards.local import spool_local
 from sparkdl.errors import DataError
+from tests.support.arrow_vectors import VECTOR, dense, sparse
 
 ROWS = 40
 AGE = [None if i % 7 == 0 else float(i) for i in range(ROWS)]
@@ -24,13 +24,13 @@ PLAIN = DataSpec(("age", "job"), "y", columns={"job": Category()}, numbers=Numbe
 ENTRIES = replace(PLAIN, entries={"x": ("age", "job")})
 
 
-def learnt(table: pa.Table, spec: DataSpec, folder: Path) -> DataInfo:
+def fit_info(table: pa.Table, spec: DataSpec, folder: Path) -> DataInfo:
     with spool_local(table.to_batches(), spec, 2, str(folder)) as shards:
-        return DataInfo.from_json(json.loads(json.dumps(shards.info.to_json())))  # what a saved model knows
+        return DataInfo.from_json(json.loads(json.dumps(shards.info.to_json())))  # as after saving and loading
 
 
 def vectors() -> pa.Array:
-    """Dense and sparse ones; NaN stands for a gap."""
+    """Create dense and sparse vectors, with NaN for missing values."""
     pairs = zip([np.nan if age is None else age for age in AGE], JOB, strict=True)
     return pa.array(
         [dense(*pair) if i % 2 else sparse(2, dict(enumerate(pair))) for i, pair in enumerate(pairs)], VECTOR
@@ -38,18 +38,18 @@ def vectors() -> pa.Array:
 
 
 @pytest.mark.parametrize("column", [vectors(), pa.array(zip(AGE, JOB, strict=True), pa.list_(pa.float64()))])
-def test_entries_are_taken_as_columns(column: pa.Array, tmp_path: Path) -> None:
+def test_vector_elements_encode_like_columns(column: pa.Array, tmp_path: Path) -> None:
     plain = pa.table({"age": AGE, "job": JOB, "y": LABEL})
     table = pa.table({"x": column, "y": LABEL})
-    info, expected = learnt(table, ENTRIES, tmp_path / "a"), learnt(plain, PLAIN, tmp_path / "b")
+    info, expected = fit_info(table, ENTRIES, tmp_path / "a"), fit_info(plain, PLAIN, tmp_path / "b")
     assert info.preprocess.to_json() == expected.preprocess.to_json()
     assert info.checksum == expected.checksum
     assert info.scoring_spec.read_columns == ("x",)
-    found = [
+    actual = [
         packed_rows(data.to_batches()[0], known.checked(resolve(known.scoring_spec, data.schema)))[0]
         for data, known in ((table, info), (plain, expected))
     ]
-    assert found[0].tobytes() == found[1].tobytes()
+    assert actual[0].tobytes() == actual[1].tobytes()
 
 
 @pytest.mark.parametrize(
@@ -59,10 +59,10 @@ def test_entries_are_taken_as_columns(column: pa.Array, tmp_path: Path) -> None:
             pa.array([dense(1.0, 2.0), dense(1.0)] * 20, VECTOR),
             "column 'x': wrong length in 20.*1 elements, expected 2",
         ),
-        (pa.array(["a"] * ROWS), "column 'x' has type string, but it was a vector or an array of numbers before"),
+        (pa.array(["a"] * ROWS), "column 'x' has type string, but it must be a vector or an array of numbers"),
     ],
     ids=["length", "text"],
 )
-def test_other_columns_are_refused(column: Any, message: str, tmp_path: Path) -> None:
+def test_wrong_vector_length_or_type_is_rejected(column: Any, message: str, tmp_path: Path) -> None:
     with pytest.raises(DataError, match=message):
-        learnt(pa.table({"x": column, "y": LABEL}), ENTRIES, tmp_path)
+        fit_info(pa.table({"x": column, "y": LABEL}), ENTRIES, tmp_path)

@@ -1,4 +1,4 @@
-"""Images on their way in: sizes, Spark's structs, and the random changes of training images."""
+"""Image decoding, resizing and augmentation."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def png(pixels: np.ndarray) -> bytes:
 
 
 def struct(pixels: np.ndarray, **changes: Any) -> dict[str, Any]:
-    """An image as Spark's reader gives it: blue first."""
+    """Create a BGR struct as Spark's image data source does."""
     h, w, c = pixels.shape
     order = {1: [0], 3: [2, 1, 0], 4: [2, 1, 0, 3]}[c]
     mode = {1: 0, 3: 16, 4: 24}[c]
@@ -36,8 +36,8 @@ def struct(pixels: np.ndarray, **changes: Any) -> dict[str, Any]:
     return {"origin": "a.png", "height": h, "width": w, "nChannels": c, "mode": mode, "data": data} | changes
 
 
-def encoded(image: Any, form: str = "PNG") -> bytes:
-    """An image of Pillow's as a file."""
+def encode(image: Any, form: str = "PNG") -> bytes:
+    """Encode a Pillow image as file content."""
     out = io.BytesIO()
     image.save(out, form)
     return out.getvalue()
@@ -46,27 +46,27 @@ def encoded(image: Any, form: str = "PNG") -> bytes:
 def test_images_of_16_bits_keep_the_upper_8() -> None:
     deep = RNG.integers(0, 1 << 16, (6, 8), np.uint16)
     for form in ("PNG", "TIFF"):
-        file = encoded(pytest.importorskip("PIL.Image").fromarray(deep), form)
+        file = encode(pytest.importorskip("PIL.Image").fromarray(deep), form)
         assert np.array_equal(decode(file, None)[..., 0], deep >> 8)
         assert np.array_equal(decode(file, 3), np.repeat((deep >> 8)[..., None], 3, axis=2))
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.int32])
-def test_pixels_without_a_range_are_refused(dtype: Any) -> None:
-    """A float of 0.5 and an integer of 70,000 are grey in nobody's eyes but the writer's."""
-    file = encoded(pytest.importorskip("PIL.Image").fromarray(np.ones((3, 3), dtype)), "TIFF")
-    with pytest.raises(ValueError, match=r"cannot be decoded: pixels of type [FI], not of 8 or 16 bits"):
+def test_float_and_32_bit_images_are_rejected(dtype: Any) -> None:
+    """Float and 32-bit pixels have no defined range to scale from."""
+    file = encode(pytest.importorskip("PIL.Image").fromarray(np.ones((3, 3), dtype)), "TIFF")
+    with pytest.raises(ValueError, match=r"cannot be decoded: pixels must have 8 or 16 bits; got Pillow mode [FI]"):
         decode(file, 1)
 
 
-def test_a_palette_with_transparency() -> None:
+def test_transparent_palette_becomes_rgba() -> None:
     image = pytest.importorskip("PIL.Image").fromarray(np.dstack([COLOUR // 64 * 64, np.full((6, 8), 128, np.uint8)]))
-    file = encoded(image.quantize())
+    file = encode(image.quantize())
     assert decode(file, None).shape == (6, 8, 4)
     assert np.array_equal(decode(file, 3), decode(file, None)[..., :3])
 
 
-def test_what_is_no_image_is_shown_by_its_first_bytes() -> None:
+def test_invalid_image_error_shows_the_first_bytes() -> None:
     pytest.importorskip("PIL.Image")
     with pytest.raises(ValueError, match=r"^not an image file: it begins with b'\\x00garb'$"):
         decode(b"\0garb", 3)
@@ -94,12 +94,12 @@ def test_structs_are_converted_and_resized_as_files_are() -> None:
 
 
 @pytest.mark.parametrize("changes", [{"mode": -1}, {"height": -1}, {"data": b"short"}, {"mode": 0}, {"mode": 21}])
-def test_structs_that_are_no_images(changes: dict[str, Any]) -> None:
-    with pytest.raises(ValueError, match="not an image of 8 bits: mode"):
+def test_invalid_image_structs_are_rejected(changes: dict[str, Any]) -> None:
+    with pytest.raises(ValueError, match="not a valid 8-bit image: mode"):
         unpack_image(struct(COLOUR, **changes), None)
 
 
-def test_a_struct_that_stays_as_it_is_needs_no_pillow(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unconverted_struct_needs_no_pillow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "PIL", None)
     assert np.array_equal(unpack_image(struct(COLOUR), 3, (6, 8), "crop"), COLOUR)
     with pytest.raises(DataError, match="need Pillow"):
@@ -128,7 +128,7 @@ def fixed(*values: float, n: int = 5) -> np.ndarray:
     return np.tile(np.array(values), (n, 1))
 
 
-def test_flip() -> None:
+def test_flip_mirrors_selected_images() -> None:
     x = batch()
     u = np.array([[0.0], [0.4], [0.5], [0.9], [0.1]])
     y = Flip()(x.copy(), u)
@@ -139,7 +139,7 @@ def test_flip() -> None:
 
 @pytest.mark.parametrize("mode", ["zeros", "reflect"])
 @pytest.mark.parametrize(("u", "shift"), [((0.0, 0.0), (-2, -2)), ((0.5, 0.5), (0, 0)), ((0.999, 0.21), (2, -1))])
-def test_random_crop(mode: Any, u: tuple[float, float], shift: tuple[int, int]) -> None:
+def test_random_crop_shifts_within_the_padding(mode: Any, u: tuple[float, float], shift: tuple[int, int]) -> None:
     x = batch()
     y = RandomCrop(2, mode)(x.copy(), fixed(*u))
     for h, w in np.ndindex(6, 7):
@@ -153,11 +153,11 @@ def test_random_crop(mode: Any, u: tuple[float, float], shift: tuple[int, int]) 
 def test_random_crop_without_padding_and_beyond_the_image() -> None:
     x = batch()
     assert np.array_equal(RandomCrop(0)(x.copy(), fixed(0.9, 0.9)), x)
-    with pytest.raises(ValueError, match="images of 6 x 7 reflect less than that"):
+    with pytest.raises(ValueError, match="must be smaller than the 6 x 7 image"):
         RandomCrop(6, "reflect")(x, fixed(0.0, 0.0))
 
 
-def test_color_jitter() -> None:
+def test_color_jitter_scales_each_property() -> None:
     x = batch(dtype=np.float64)
     brighter = ColorJitter(0.2, 0, 0)(x.copy(), fixed(1.0, 0.3, 0.7))
     np.testing.assert_allclose(brighter, 1.2 * x)
@@ -191,7 +191,7 @@ def test_color_jitter_keeps_types_and_the_fourth_channel() -> None:
     np.testing.assert_allclose(ColorJitter(0, 0, 1)(one.copy(), fixed(0, 0, 0)), one, rtol=1e-5)
 
 
-def test_cutout() -> None:
+def test_cutout_fills_a_square_with_the_mean() -> None:
     x = batch(dtype=np.float64)
     y = Cutout(3)(x.copy(), fixed(0.5, 0.0))  # row 3, column 0: rows 2 to 4, columns 0 and 1
     inside = np.zeros((6, 7), bool)
@@ -204,14 +204,14 @@ STEPS = (RandomCrop(2), Flip(), ColorJitter(), Cutout(2))
 
 
 @given(st.permutations(range(8)), st.integers(0, 7), st.integers(0), st.integers(0, 3))
-def test_a_row_is_changed_alike_wherever_it_is(order: list[int], cut: int, seed: int, epoch: int) -> None:
+def test_augmentation_is_independent_of_batch_position(order: list[int], cut: int, seed: int, epoch: int) -> None:
     x, rows = np.random.default_rng(1).integers(0, 256, (8, 6, 7, 3), np.uint8), np.arange(100, 108)
     whole = augment(STEPS, x.copy(), rows, seed, epoch)
     for part in (order[:cut], order[cut:]):
         assert np.array_equal(augment(STEPS, x[part], rows[part], seed, epoch), whole[part])
 
 
-def test_epochs_seeds_and_rows_differ() -> None:
+def test_augmentation_varies_with_epoch_seed_and_row() -> None:
     x = np.repeat(batch(1), 3, axis=0)
     rows = np.array([4, 5, 6])
     first = augment(STEPS, x.copy(), rows, 0, 0)
@@ -230,7 +230,7 @@ def test_random_numbers_are_uniform_and_independent() -> None:
     assert abs(np.corrcoef(u[:-1, 0], u[1:, 0])[0, 1]) < 0.035
 
 
-def test_every_augmentation_keeps_shape_and_dtype_and_takes_no_rows() -> None:
+def test_augmentations_keep_shape_and_dtype_even_for_empty_batches() -> None:
     for cls in AUGMENTATIONS.values():
         for dtype in (np.uint8, np.float32):
             for n in (0, 2):
@@ -243,12 +243,12 @@ def test_every_augmentation_keeps_shape_and_dtype_and_takes_no_rows() -> None:
     [
         (lambda: Flip(1.5), "rate must be a number in"),
         (lambda: RandomCrop(-1), "padding must be an integer"),
-        (lambda: RandomCrop(mode="wrap"), "mode must be one of zeros, reflect"),  # type: ignore[arg-type]
+        (lambda: RandomCrop(mode="wrap"), "mode must be one of 'zeros', 'reflect'"),  # type: ignore[arg-type]
         (lambda: ColorJitter(2), "brightness must be a number"),
         (lambda: Cutout(0), "size must be an integer"),
-        (lambda: augment([Flip()], np.zeros((2, 9)), np.arange(2), 0, 0), r"samples are \(9,\). Set data.shape"),
+        (lambda: augment([Flip()], np.zeros((2, 9)), np.arange(2), 0, 0), r"got samples \(9,\). Set data.shape"),
     ],
 )
-def test_options_that_are_refused(make: Any, message: str) -> None:
+def test_invalid_augmentation_options_are_rejected(make: Any, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         make()

@@ -1,4 +1,4 @@
-"""Which worker reads which part of the rows."""
+"""Assignment of data partitions to ranks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from sparkdl.data.shards.hashing import owner
 HASHES = np.random.default_rng(0).integers(0, 2**64, 1000, np.uint64)
 
 
-def test_rows_depend_on_the_number_of_parts_alone() -> None:
+def test_idle_ranks_do_not_change_partitions() -> None:
     parts = owner(HASHES, 3)
     for placement in (Placement.of(3), Placement.of(5, idle=2), Placement((2, None, 0, 1))):
         assert (np.array(placement.parts, float)[placement.ranks_of(HASHES)] == parts).all()
@@ -19,5 +19,5 @@ def test_rows_depend_on_the_number_of_parts_alone() -> None:
 
 @pytest.mark.parametrize("parts", [(), (None,), (0, 2), (0, 0), (1,)])
 def test_every_part_needs_one_reader(parts: tuple[int | None, ...]) -> None:
-    with pytest.raises(ValueError, match="Each part, from 0 on, needs one rank that reads it"):
+    with pytest.raises(ValueError, match="needs one rank that reads it"):
         Placement(parts)

@@ -1,4 +1,4 @@
-"""Rows that are equal in all columns are divided between training and validation like others."""
+"""Splitting of duplicate rows between training and validation."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ SPEC = DataSpec(("word", "size"), "label", valid_fraction=0.15)
 
 
 def split(table: pa.Table, spec: DataSpec, folder: Path, shards: int = 1) -> tuple[list[Counter[Any]], Any]:
-    """How often each row is trained on, how often it validates; and what was learnt."""
-    found = []
+    """Return the training and validation count of each row, and the fitted data description."""
+    actual = []
     with spool_local(table.to_batches(300), spec, shards, folder) as spool:
         for name in ("train_chunks", "valid_chunks"):
             rows: Counter[Any] = Counter()
@@ -42,11 +42,11 @@ def split(table: pa.Table, spec: DataSpec, folder: Path, shards: int = 1) -> tup
                 for x, y, _ in getattr(reader, name)(100):
                     rows.update((*a, b) for a, b in zip(x.tolist(), y.tolist(), strict=True))
                 reader.close()
-            found.append(rows)
-        return found, spool.info
+            actual.append(rows)
+        return actual, spool.info
 
 
-def test_each_row_is_learnt_from_and_held_out_in_proportion(tmp_path: Path) -> None:
+def test_duplicates_are_split_proportionally(tmp_path: Path) -> None:
     (train, valid), info = split(TABLE, SPEC, tmp_path)
     assert sum(train.values()) + sum(valid.values()) == 4000
     for row in train | valid:
@@ -67,9 +67,7 @@ def test_each_row_is_learnt_from_and_held_out_in_proportion(tmp_path: Path) -> N
     ],
     ids=["classes", "weighted", "values", "array", "bins"],
 )
-def test_split_and_statistics_do_not_depend_on_the_way_that_rows_arrive(
-    spec: DataSpec, shards: int, tmp_path: Path
-) -> None:
+def test_split_and_statistics_ignore_arrival_order(spec: DataSpec, shards: int, tmp_path: Path) -> None:
     (train, valid), info = split(TABLE, spec, tmp_path)
     shuffled = TABLE.take(np.random.default_rng(1).permutation(4000))
     again, other = split(shuffled, spec, tmp_path, shards)
@@ -80,14 +78,14 @@ def test_split_and_statistics_do_not_depend_on_the_way_that_rows_arrive(
 
 
 @pytest.mark.parametrize("label", ["label", "price"])
-def test_what_is_learnt_is_learnt_of_the_training_rows(label: str, tmp_path: Path) -> None:
-    """As if a column had said which rows those are."""
+def test_statistics_cover_only_training_rows(label: str, tmp_path: Path) -> None:
+    """The result must equal that of an explicit validation column."""
     spec = replace(SPEC, label=label, target="classes" if label == "label" else "values", weight="weight")
     (_, valid), info = split(TABLE, spec, tmp_path)
     words = info.preprocess.features[0].vocabulary.values.to_pylist()
     left: Counter[str] = Counter()
     for (word, *_), rows in valid.items():
-        if word >= FIRST:  # of the others all rows weigh nothing
+        if word >= FIRST:  # all other rows have weight 0
             left[words[int(word) - FIRST]] += rows
     held_out = []
     for word in TABLE["word"].to_pylist():
@@ -99,7 +97,7 @@ def test_what_is_learnt_is_learnt_of_the_training_rows(label: str, tmp_path: Pat
     assert (other.class_counts, other.target_scale) == (info.class_counts, info.target_scale)
 
 
-def test_rows_are_numbered_among_their_equals() -> None:
+def test_duplicates_are_numbered_consecutively() -> None:
     rng, seen, counted = np.random.default_rng(0), Occurrences(), Counter[int]()
     for size in (0, 1, 500, 3, 4000, 20, 20, 0, 900):
         h = rng.integers(0, 300, size).astype(np.uint64) << np.uint64(50)
@@ -111,10 +109,10 @@ def test_rows_are_numbered_among_their_equals() -> None:
 
 
 @pytest.mark.parametrize("fraction", [0.01, 0.15, 0.5, 0.9])
-def test_of_equal_rows_the_fraction_is_held_out(fraction: float) -> None:
+def test_valid_fraction_of_duplicates_is_held_out(fraction: float) -> None:
     h = np.random.default_rng(2).integers(0, 2**63, 500).astype(np.uint64)
     held = np.array([in_validation(h, fraction, np.full(500, i)) for i in range(100)])
     assert (held[0] == in_validation(h, fraction)).all()
     for rows in (1, 7, 100):
-        found = held[:rows].sum(axis=0)
-        assert (np.abs(found - rows * fraction) < 1).all()
+        actual = held[:rows].sum(axis=0)
+        assert (np.abs(actual - rows * fraction) < 1).all()

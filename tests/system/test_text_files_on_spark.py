@@ -1,0 +1,138 @@
+"""Text files and time zones give the same results on Spark as without it."""
+
+from __future__ import annotations
+
+import csv
+from datetime import datetime, timezone
+
+import pyarrow as pa
+import pytest
+from pyspark.sql import functions as F
+
+import sparkdl
+from sparkdl.api.sources import spooled
+from sparkdl.cli.predicting import Output, write
+from sparkdl.data import DataSpec, read_path
+from sparkdl.data.io.zones import to_wall_clock
+from sparkdl.data.spark.files import read_files
+from sparkdl.errors import DataError
+from sparkdl.versions import to_arrow
+from tests.support.text_files import REJECTED, ROWS, SPEC, VARIANTS
+
+
+@pytest.fixture
+def session(spark):
+    """A session that splits even small files across several tasks."""
+    session = spark.newSession()
+    session.conf.set("spark.sql.files.maxPartitionBytes", 500)
+    return session
+
+
+@pytest.mark.versions
+def test_files_of_different_layouts_are_joined_by_name(spark, tmp_path):
+    names = (
+        "reordered.csv",
+        "excel-unicode.csv",
+        "big-endian.csv",
+        "backslashes.csv",
+        "title.csv",
+        "compressed.csv.gz",
+    )
+    for i, name in enumerate(names):
+        (tmp_path / f"é b/value=0{i}").mkdir(parents=True)
+        (tmp_path / f"é b/value=0{i}" / name).write_bytes(VARIANTS[name])
+    rows = to_arrow(read_files(spark, tmp_path / "é b", spec=SPEC, text=["value"])).sort_by("value").to_pylist()
+    assert rows == [row | {"value": f"0{i}"} for i in range(len(names)) for row in ROWS]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["german.csv", "excel-unicode.csv", "backslashes.csv", "markers.ndjson", "array.json"])
+def test_split_files_give_the_same_rows(session, tmp_path, name):
+    (tmp_path / name).write_bytes(VARIANTS[name])
+    assert to_arrow(read_files(session, tmp_path, spec=SPEC)).to_pylist() == ROWS
+
+
+@pytest.mark.long
+def test_only_files_with_quoted_line_breaks_are_read_sequentially(session, tmp_path):
+    lines = "id,note\n" + "".join(f'{i},"a, ""b"""\n' for i in range(70))
+    (tmp_path / "a.csv").write_text(lines)
+    rows = read_files(session, tmp_path)
+    assert rows.select(F.spark_partition_id()).distinct().count() > 1
+    note = "\n1,looks like a row" * 60  # covers a whole split
+    (tmp_path / "b.csv").write_text(f'{lines}70,"{note}"\n')
+    expected = [(i, 'a, "b"') for i in range(70)] * 2 + [(70, note)]
+    assert sorted(map(tuple, read_files(session, tmp_path).collect())) == sorted(expected)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["cut.csv", "dates.csv", "russian.csv", "empty.csv", "broken.jsonl"])
+def test_errors_match_those_without_spark(session, tmp_path, name):
+    content, message = REJECTED[name]
+    (tmp_path / name).write_bytes(content)
+    with pytest.raises(DataError, match=message):
+        read_files(session, tmp_path / name)
+
+
+@pytest.mark.long
+def test_reader_choices_and_shards_match_those_without_spark(spark, tmp_path):
+    (tmp_path / "a.csv").write_bytes(VARIANTS["german.csv"])
+    with (
+        spooled(read_files(spark, tmp_path, spec=SPEC), SPEC, workers=1) as (_, on_spark),
+        spooled(tmp_path, SPEC, workers=1) as (_, local),
+    ):
+        assert on_spark.info.to_json() == local.info.to_json()
+        assert local.info.detected["columns"]["amount"] == "decimal-comma"
+
+
+@pytest.mark.long
+def test_spark_only_options_use_sparks_parser(spark, tmp_path):
+    (tmp_path / "a.csv").write_text('code||x||y\n07||NA||"a""b"\n08||1||c\n')
+    rows = read_files(spark, tmp_path, options={"sep": "||"}, spec=DataSpec(("code", "x"), "y", text="code"))
+    assert list(map(tuple, rows.collect())) == [("07", None, 'a"b'), ("08", 1, "c")]
+
+
+@pytest.mark.long
+def test_csv_written_by_spark_is_read_back(spark, tmp_path):
+    for folder, texts in {"a": ['15" disk', "a\\b", "a\\,b", '"', 'x",y', "é,\\"], "b": ['15"', "b"]}.items():
+        frame = spark.createDataFrame(list(enumerate(texts)), "id int, text string").coalesce(1)
+        frame.write.csv(str(tmp_path / folder), header=True)
+        assert pa.Table.from_batches(read_path(tmp_path / folder))["text"].to_pylist() == texts
+
+
+@pytest.mark.versions
+def test_csv_output_round_trips_and_has_no_formulas(spark, tmp_path):
+    plain = ['15" disk', '"', " padded ", "a\nb", "a\rb", "a,\\", "", "-1.5", "-", "#x", "é"]
+    formulas, path = ["=1+1", "+A1", "-1+1", "@SUM(1)", "\t=1"], tmp_path / "out.csv"
+    frame = spark.createDataFrame([(text, -1) for text in plain + formulas], "text string, n int")
+    for options, prefix in (({}, "'"), ({"escapeFormulas": False}, "")):
+        write(frame, ["text"], Output(str(path), "csv", options, overwrite=True, single_file=True))
+        with path.open(newline="", encoding="utf-8") as file:
+            assert list(csv.reader(file))[1:] == [[text, "-1"] for text in plain + [prefix + f for f in formulas]]
+    assert list(tmp_path.iterdir()) == [path]
+
+
+@pytest.mark.long
+def test_every_java_time_zone_gives_sparks_local_time(spark):
+    zone_id = spark._jvm.java.time.ZoneId
+    zones = [
+        z
+        for ids in (zone_id.getAvailableZoneIds(), zone_id.SHORT_IDS.keySet())
+        for z in ids.toString()[1:-1].split(", ")
+    ]
+    zones += ["Z", "UT", "+8", "-08", "+0530", "+5:30", "+05:3", "-01:02:03", "GMT+8", "UTC-03:30", "UT+1"]
+    instants = [datetime(2019, month, 20, tzinfo=timezone.utc) for month in (1, 4, 7, 10)]
+    local = F.array(*(F.unix_micros(F.from_utc_timestamp(F.lit(t), F.col("zone"))) for t in instants))
+    expected = dict(spark.createDataFrame([(zone,) for zone in zones], "zone string").select("zone", local).collect())
+    assert {zone: to_wall_clock(pa.array(instants), zone).cast("int64").to_pylist() for zone in zones} == expected
+
+
+@pytest.mark.long
+def test_files_written_by_spark_keep_the_training_time_zone(spark, tmp_path):
+    session = spark.newSession()
+    session.conf.set("spark.sql.session.timeZone", "PST")
+    frame = session.range(0, 48, 1, 1).selectExpr("timestamp_seconds(1700000000 + id * 3600) t", "id % 24 < 9 y")
+    model = sparkdl.fit(frame, "mlp", DataSpec("t", "y"), training=sparkdl.Training(epochs=1), workers=1)
+    expected = model.evaluate(frame)
+    for file_format in ("parquet", "csv", "json"):
+        frame.write.save(str(tmp_path / file_format), file_format, header=True)
+        assert model.evaluate(tmp_path / file_format) == pytest.approx(expected)

@@ -1,0 +1,141 @@
+"""CSV and JSON files without Spark: ordinary variants give the same rows, and bad files give a clear error."""
+
+from __future__ import annotations
+
+import csv
+import random
+from datetime import date, datetime, timezone
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import sparkdl
+from sparkdl.data import DataFiles, DataSpec
+from sparkdl.data.io.files import open_files
+from sparkdl.errors import ConfigError, DataError
+from tests.support.s3 import run_s3_server
+from tests.support.text_files import CSV, FRAME, REJECTED, ROWS, SPEC, VARIANTS, to_csv
+
+
+def read_rows(path, options=None, **keywords):
+    table = open_files(DataFiles(path, options=options or {}), **keywords)
+    return [row for batch in table.batches() for row in batch.to_pylist()]
+
+
+@pytest.fixture
+def save(tmp_path):
+    def write(content, name="data.csv"):
+        (tmp_path / name).write_bytes(content if isinstance(content, bytes) else content.encode())
+        return tmp_path / name
+
+    return write
+
+
+@pytest.mark.parametrize("block_bytes", [257, 1 << 20])
+@pytest.mark.parametrize("name", VARIANTS)
+def test_ordinary_variants_give_the_same_rows(save, monkeypatch, name, block_bytes):
+    monkeypatch.setattr("sparkdl.data.io.decoding.BLOCK_BYTES", block_bytes)
+    assert read_rows(save(VARIANTS[name], name), spec=SPEC) == ROWS
+
+
+@pytest.mark.parametrize("name", sorted(VARIANTS.keys() - {"header-spelling.csv", "padded-labels.csv"}))
+def test_layout_is_detected_without_known_column_names(save, name):
+    assert read_rows(save(VARIANTS[name], name)) == ROWS
+
+
+@pytest.mark.parametrize("name", REJECTED)
+def test_malformed_and_ambiguous_files_are_rejected(save, name):
+    content, message = REJECTED[name]
+    with pytest.raises(DataError, match=message):
+        read_rows(save(content, name))
+
+
+@pytest.mark.parametrize(
+    ("content", "options", "expected"),
+    [
+        ("a\n01/02/2024\n", {"dateFormat": "MM/dd/yyyy"}, [date(2024, 1, 2)]),
+        ("a\n20240102\n", {"dateFormat": "yyyyMMdd"}, [20240102]),
+        ("a,b\n01/02/2024,13/02/2024\n", {}, [date(2024, 2, 1)]),
+        ("a\n1/13/2024 12:05 AM\n1/2/2024 1:05 PM\n", {}, [datetime(2024, 1, 13, 0, 5), datetime(2024, 1, 2, 13, 5)]),
+        ("a\n2024-01-02 03:00:00.123456789+01:00\n", {}, [datetime(2024, 1, 2, 2, 0, 0, 123456, timezone.utc)]),
+        ("a;b\n1.234;1\n", {"decimal": ","}, [1234]),
+        ("a;b\n1.234;0,5\n", {}, [1234]),
+        ("a,b\n1.234,1\n", {}, [1.234]),
+        ('b, a\n1, "x, y"\n', {}, ["x, y"]),
+        ('a,b\n15" disk,1\n', {}, ['15" disk']),
+        ('a\tb\n"x" y\t1\n', {"quote": ""}, ['"x" y']),
+        ("a\n0x10\n", {}, ["0x10"]),
+        ("a\n1.2.10\n", {}, ["1.2.10"]),
+        (f"a\n{2**64}\n", {}, [str(2**64)]),
+        (f"a\n+{2**53 + 1}\n", {}, [2**53 + 1]),
+        ("a\n-999\n1\n", {"nullValue": -999}, [None, 1]),
+        ("x,y\na,b\n1,2\n", {"skipRows": 1}, [1]),
+        ("a,b\n1,2\n3\n4,5\n", {"mode": "dropmalformed"}, [1, 4]),
+        ("a\n東京\n".encode("shift_jis"), {"encoding": "shift_jis"}, ["東京"]),
+        ("a,,,,\n1,2,3,4,5\n6,7,8,9,0\n", {}, [1, 6]),
+    ],
+)
+def test_values_follow_options_and_evidence(save, content, options, expected):
+    assert [row["a"] for row in read_rows(save(content), options)] == expected
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_random_text_from_the_csv_module_round_trips(tmp_path, monkeypatch, seed):
+    rng = random.Random(seed)
+    monkeypatch.setattr("sparkdl.data.io.decoding.BLOCK_BYTES", rng.randint(20, 300))
+    rows = [{name: "".join(rng.choices('x é,;\t"\\\r\n', k=rng.randint(1, 6))) for name in "abc"} for _ in range(40)]
+    with open(tmp_path / "data.csv", "w", newline="", encoding="utf-8") as file:
+        csv.writer(file, delimiter=rng.choice(",;\t")).writerows(["abc", *(row.values() for row in rows)])
+    assert read_rows(tmp_path, text=tuple("abc")) == rows
+
+
+def test_json_keeps_strings_large_integers_and_lists(save):
+    path = save(f'{{"code": "07", "id": {2**64}, "x": []}}\n{{"code": "8", "id": 1, "x": [null, 1.5]}}\n', "a.jsonl")
+    assert read_rows(path) == [{"code": "07", "id": str(2**64), "x": []}, {"code": "8", "id": "1", "x": [None, 1.5]}]
+    path = save('{"x": [null, null, 1.5]}\n{"x": [2]}\n{}\n', "a.jsonl")
+    assert read_rows(path) == [{"x": [None, None, 1.5]}, {"x": [2.0]}, {"x": None}]
+
+
+def test_unused_columns_are_not_reinterpreted(save):
+    rows = read_rows(save("x,zip,day,note\n1,01067,01/02/2024, a \n"), spec=DataSpec("x"))
+    assert rows == [{"x": 1, "zip": "01067", "day": "01/02/2024", "note": " a "}]
+
+
+def test_empty_row_is_a_sample_in_a_file_of_only_features(save):
+    assert read_rows(save("a,b\n1,2\n,\n"), spec=DataSpec(("a", "b")))[1] == {"a": None, "b": None}
+
+
+@pytest.mark.parametrize(
+    ("options", "message"), [({"delimeter": ";"}, "'delimiter'"), ({"header": 1}, "true or false")]
+)
+def test_invalid_options_are_rejected(save, options, message):
+    with pytest.raises(ConfigError, match=message):
+        read_rows(save(CSV), options)
+
+
+def test_saved_model_resolves_ambiguous_files_as_in_training(save, tmp_path):
+    german = {"sep": ";", "decimal": ",", "date_format": "%d/%m/%Y"}
+    train, few = save(to_csv(**german)), save(to_csv(FRAME[:2], **german), "few.csv")
+    trained = sparkdl.fit(train, "wide_deep", SPEC, valid=few, training=sparkdl.Training(epochs=1), workers=1)
+    trained.save(str(tmp_path / "model"))
+    info = sparkdl.load(str(tmp_path / "model")).data
+    assert read_rows(few, info=info) == ROWS[:2]
+    assert read_rows(save("name;amount\n07;1.234\n"), info=info) == [{"name": "07", "amount": 1234}]
+    assert read_rows(save("name,amount\n07,1.234\n"), info=info) == [{"name": "07", "amount": 1.234}]
+    dirty = read_rows(save("day;amount\n01/02/2024;1.234\nsoon;many\n"), info=info)
+    assert dirty == [{"day": "2024-02-01", "amount": "1234"}, {"day": "soon", "amount": "many"}]
+
+
+def test_files_are_read_from_s3(tmp_path):
+    pq.write_table(pa.Table.from_pylist(ROWS), tmp_path / "a")
+    with run_s3_server() as s3:
+        s3.put("a b.csv.gz", VARIANTS["compressed.csv.gz"])
+        s3.put("table/shop=4/part-0.parquet", (tmp_path / "a").read_bytes())
+        s3.put("table/_SUCCESS", b"")
+        assert read_rows(f"{s3.url}/a b.csv.gz") == ROWS
+        assert read_rows(f"{s3.url}/table/") == [row | {"shop": 4} for row in ROWS]
+        model = sparkdl.fit(f"{s3.url}/table", "wide_deep", SPEC, training=sparkdl.Training(epochs=1), workers=1)
+        assert model.data.train_rows + model.data.valid_rows == len(ROWS)
+        with pytest.raises(DataError, match="absent does not exist"):
+            read_rows(f"{s3.url}/absent")
