@@ -184,7 +184,7 @@ def test_hung_worker_is_replaced(
     pid = int(mark.read_text())
     mark.touch()
     np.testing.assert_array_equal(model.params, fit(table, net, SPEC, **settings).params)
-    assert re.search(r"worker [01] \(host \S+, executor driver\) has not ended .*; trying again", caplog.text)
+    assert re.search(r"worker [01] \(host \S+, executor driver\) did not finish .*; trying again", caplog.text)
     deadline = time.monotonic() + 20
     while alive(pid) and time.monotonic() < deadline:  # Spark ends it after a while
         time.sleep(0.05)

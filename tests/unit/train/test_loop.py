@@ -252,7 +252,7 @@ def test_missing_test_data_fails_before_training(tmp_path: Path) -> None:
     data = {"train": str(tmp_path / "rows.parquet"), "test": str(tmp_path / "none")}
     table = {"data": data | {"features": ["features"], "label": "label"}, "model": {"name": "mlp"}}
     config = from_dict(table | {"training": {"master": "threads"}})
-    with pytest.raises(DataError, match=r"none does not exist. Check data.train, data.valid and data.test"):
+    with pytest.raises(DataError, match=r"none does not exist. Check the data path"):
         job.train(config, None, on_start=lambda task: pytest.fail("training has begun"))
 
 

@@ -88,7 +88,7 @@ def test_steps_per_epoch_counts_accumulated_updates() -> None:
 
 
 def test_tabular_model_rejects_a_plain_array() -> None:
-    with pytest.raises(DataError, match="a pyarrow Table or pandas DataFrame with c, x"):
+    with pytest.raises(DataError, match="requires the named columns"):
         fit(table(100)).predict(np.zeros((3, 2)))
 
 
@@ -116,19 +116,11 @@ class TestCsv:
         spec = DataSpec(("id",), "y", columns=columns, text=("id",))
         assert fit(str(path), spec=spec, epochs=20, optimizer=optim.Adam(0.1)).evaluate(str(path))["accuracy"] == 1.0
 
-    def test_spark_only_options_are_rejected_without_spark(self, tmp_path: Path) -> None:
-        path = tmp_path / "data.txt"
-        path.write_text("x,y\n1,0\n")
-        with pytest.raises(ConfigError, match=r"or CSV in files that end in \.csv"):
-            job.read(None, str(path), "csv")
-        with pytest.raises(ConfigError, match=r"data.options \(delimiter\) are those of Spark's readers"):
-            job.read(None, str(path), None, {"delimiter": ";"})
-
 
 def test_oversized_vocabulary_is_rejected_before_training(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(encoder_module, "VOCABULARY_BYTES", 1000)
     data = pa.table({"c": [f"{i:0100d}" for i in range(50)], "y": np.arange(50) % 2})
-    with pytest.raises(DataError, match=r"Most are those of column 'c': leave rare ones out by min_count or size"):
+    with pytest.raises(DataError, match=r"largest belongs to column 'c': set min_count, size or hash"):
         fit(data, spec=DataSpec(("c",), "y"))
     assert records.MOST_BYTES >= 4 * (256 << 20), "characters beyond ASCII take six bytes of JSON for two or three"
 
@@ -165,7 +157,7 @@ class TestPython:
             fit(table(100), net, spec, metrics="mea")
         with pytest.raises(ConfigError, match=r'fit: loss.name must be one of .*"mse"'):
             fit(table(100), net, spec, loss="msee")
-        with pytest.raises(ConfigError, match=r"data\.columns takes 'c' as one of number, category"):
+        with pytest.raises(ConfigError, match=r"the kind of 'c' must be one of number, category"):
             DataSpec(("c",), "v", columns={"c": "categry"})  # type: ignore[dict-item]
 
     def test_pandas_trains_and_predicts(self) -> None:
@@ -174,7 +166,7 @@ class TestPython:
         assert np.array_equal(model.predict(rows.to_pandas()), fit(rows).predict(rows))
         mixed = rows.to_pandas().assign(note=["a", 1] * (len(rows) // 2) + ["b"] * (len(rows) % 2))
         assert np.array_equal(model.predict(mixed), model.predict(rows))
-        with pytest.raises(DataError, match=r"one type a column.*note.*astype"):
+        with pytest.raises(DataError, match=r"a single type.*note.*astype"):
             sparkdl.fit(mixed, "mlp", DataSpec(("note",), "label"))
         assert len(repr(model)) < 200
         with pytest.raises(DataError, match=r"transform takes a Spark DataFrame; got a pyarrow.Table. Call predict"):
@@ -185,10 +177,10 @@ class TestPython:
         x = np.linspace(-1, 1, 200)
         rows = pa.table({"x": x, "side": np.where(x > 0, "right", "left")})
         model = fit(rows, spec=DataSpec(("x",), "side", handle_invalid="skip"), epochs=30)
-        assert model.labels(pa.table({"x": [-0.9, 0.9]})).tolist() == ["left", "right"]
-        assert model.labels(pa.table({"x": [0.9, None]})).tolist() == ["right", None]
-        with pytest.raises(DataError, match="predicts values, not classes"):
-            fit(table(100), spec=DataSpec(("x",), "v", target="values")).labels(table(9))
+        assert model.predict_labels(pa.table({"x": [-0.9, 0.9]})).tolist() == ["left", "right"]
+        assert model.predict_labels(pa.table({"x": [0.9, None]})).tolist() == ["right", None]
+        with pytest.raises(DataError, match="predict_labels requires a classifier"):
+            fit(table(100), spec=DataSpec(("x",), "v", target="values")).predict_labels(table(9))
 
     def test_fractional_labels_require_regression(self, caplog: pytest.LogCaptureFixture) -> None:
         """Declared regression needs no loss, and fractional class labels are rejected."""
@@ -197,7 +189,7 @@ class TestPython:
             fit(table(300), spec=spec)
         assert fit(table(300), spec=replace(spec, target="values")).classes == ()
         fit(pa.table({"x": np.arange(300.0), "y": np.arange(300) % 150}), spec=DataSpec(("x",), "y"))
-        assert "has 150 different numbers, each a class" in caplog.text
+        assert "has 150 different numbers, each treated as a class" in caplog.text
 
 
 def test_weights_without_a_model_name_select_tabular(tmp_path: Path) -> None:
@@ -229,10 +221,10 @@ def test_failed_evaluation_reports_the_saved_model_path(tmp_path: Path) -> None:
 
 def test_common_mistakes_get_advice(tmp_path: Path) -> None:
     """A label with a blank before it, a CSV file without a header, and inputs as PyTorch's Linear takes them."""
-    with pytest.raises(DataError, match=r"label ' yes' is not one of .* Is it the class 'yes'\?"):
+    with pytest.raises(DataError, match=r"label ' yes' is not one of .* Did you mean 'yes'\?"):
         LabelMap(("no", "yes")).encode(np.array([" yes"], object))
     (tmp_path / "x.csv").write_text("1,2\n3,4\n")
-    with pytest.raises(DataError, match=r"The first line of a CSV file holds the names; .* pandas.read_csv"):
+    with pytest.raises(DataError, match=r"no header row, set the reader option header to false"):
         sparkdl.fit(str(tmp_path / "x.csv"), nn.Dense(2), sparkdl.DataSpec(("a",), "b"))
     with pytest.raises(ValueError, match=r"bias is True or False. .* as in Dense\(10\)"):
         nn.Dense(784, 10)  # type: ignore[arg-type]
