@@ -116,7 +116,8 @@ def decode_blocks(chunks: Iterable[bytes], layout: Layout, state: ReadState) -> 
 
 def _to_utf8(block: bytes, layout: Layout, state: ReadState) -> bytes:
     try:
-        block.decode()
+        if not block.isascii():
+            block.decode()
     except UnicodeDecodeError:
         if layout.fallback_encoding is None:
             if NOT_WINDOWS_1252.search(block):

@@ -130,7 +130,13 @@ class TypeInference:
         if not pa.types.is_string(column.type):
             fitting = (BOOLEAN,) if pa.types.is_boolean(column.type) else (PLAIN,)
             return ColumnProfile({} if role == "text" else dict.fromkeys(fitting, column.type), all_quoted=False)
-        texts = self._mask_missing(name, column).drop_null()
+        allowed = self._list_formats(role)
+        numbers = _parse_clean_numbers(column) if PLAIN in allowed else None
+        if numbers is None:
+            probe = self._mask_missing(name, column[: formats.PROBE_ROWS]).drop_null()
+            if len(probe) and all(parse_values(probe, each) is None for each in allowed):
+                return ColumnProfile({}, True, quoted)
+        texts = (self._mask_missing(name, column) if numbers is None else column).drop_null()
         if not len(texts):
             return ColumnProfile(None, True, quoted)
         if (
@@ -139,7 +145,7 @@ class TypeInference:
             and pc.any(pc.match_substring_regex(texts, r"^(0\d+$|\+)")).as_py()
         ):
             return ColumnProfile({}, True, quoted)  # postal codes and phone numbers must reach the output intact
-        parsed = _parse_candidates(texts, self._list_formats(role))
+        parsed = _parse_candidates(texts, allowed, {} if numbers is None else {PLAIN: numbers.drop_null()})
         profile = ColumnProfile({key: values.type for key, values in parsed.items()}, True, quoted)
         for first, a in parsed.items():
             for second, b in parsed.items():
@@ -167,7 +173,7 @@ class TypeInference:
             choice = next(iter(candidates))
             rival = next((other for other in candidates if (choice, other) in profiles[name].ambiguous), None)
             if rival is not None and choice not in self._patterns:
-                supported = evidence.intersection(candidates)
+                supported = evidence.intersection(candidates) or (candidates.keys() - {PLAIN}) & set(known.values())
                 if known.get(name) in candidates.keys() - {PLAIN}:
                     choice = known[name]
                 elif len(supported) == 1:
@@ -196,14 +202,15 @@ class TypeInference:
             column = pc.utf8_ltrim_whitespace(column) if self.options.trim_left else column
             column = pc.utf8_rtrim_whitespace(column) if self.options.trim_right else column
             return normalize_text(column) if name == self.label else column
+        if value_format == PLAIN:
+            with suppress(pa.ArrowInvalid):
+                if not pc.is_nan(numbers := column.cast(arrow_type)).true_count:
+                    return numbers
         texts = self._mask_missing(name, column)
         if pa.types.is_string(arrow_type):
             return pc.coalesce(formats.rewrite_values(texts, value_format), texts)
         if texts.null_count == len(texts):
             return pa.nulls(len(texts), arrow_type)
-        if value_format == PLAIN:
-            with suppress(pa.ArrowInvalid):
-                return texts.cast(arrow_type)
         parsed = parse_values(texts, value_format)
         return None if parsed is None else parsed.cast(arrow_type, safe=False)
 
@@ -250,9 +257,14 @@ class TypeInference:
         return ColumnType(pa.string())
 
 
-def _parse_candidates(texts: pa.Array, allowed: tuple[str, ...]) -> dict[str, pa.Array]:
-    """Parse strings in each of the allowed formats that fits them all."""
-    parsed: dict[str, pa.Array] = {}
+def _parse_clean_numbers(column: pa.Array) -> pa.Array | None:
+    """Parse the common case quickly: plain numbers without padding or missing-value markers. Else return None."""
+    numbers = parse_values(column, PLAIN)
+    return None if numbers is None or pc.is_nan(numbers).true_count else numbers
+
+
+def _parse_candidates(texts: pa.Array, allowed: tuple[str, ...], parsed: dict[str, pa.Array]) -> dict[str, pa.Array]:
+    """Extend `parsed` with the values of `texts` in each of the allowed formats that fits them all."""
     for name in allowed:
         plain = parsed.get(PLAIN)
         if plain is not None and (name == DECIMAL_POINT or (name == DECIMAL_COMMA and pa.types.is_integer(plain.type))):

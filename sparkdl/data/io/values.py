@@ -136,7 +136,7 @@ def _parse_numbers(texts: pa.Array) -> pa.Array | None:
     if numbers is None:
         return None
     if pa.types.is_integer(numbers.type):  # Arrow accepts hexadecimal, which in a table is an identifier
-        return None if any(pc.any(pc.starts_with(texts, prefix)).as_py() for prefix in ("0x", "0X")) else numbers
+        return None if b"x" in _get_bytes(texts).lower() else numbers
     large = texts.filter(pc.greater_equal(pc.abs(numbers), 2.0**53))
     if not len(large) or not pc.any(pc.match_substring_regex(large, r"^[+-]?\d+$")).as_py():
         return numbers
@@ -144,6 +144,11 @@ def _parse_numbers(texts: pa.Array) -> pa.Array | None:
         return _parse_numbers(pc.utf8_ltrim(texts, "+"))
     # Integers beyond 64 bits are identifiers too: several of them would round to the same float.
     return None if pc.any(pc.match_substring_regex(large, r"^-?\d{19,}$")).as_py() else numbers
+
+
+def _get_bytes(texts: pa.Array) -> bytes:
+    """Return the concatenated bytes of a string array."""
+    return bytes(pa.concat_arrays([texts.drop_null()]).buffers()[2] or b"")
 
 
 def _cast_to_first(texts: pa.Array, types: tuple[pa.DataType, ...]) -> pa.Array | None:

@@ -127,6 +127,11 @@ def test_saved_model_resolves_ambiguous_files_as_in_training(save, tmp_path):
     assert dirty == [{"day": "2024-02-01", "amount": "1234"}, {"day": "soon", "amount": "many"}]
 
 
+def test_decimal_comma_of_training_files_also_applies_to_their_integer_columns(save):
+    train = open_files(DataFiles(save("a;b\n1;0,5\n"), options={"sep": ";"}))
+    assert read_rows(save("a;b\n1.234;2\n", "new.csv"), like=train) == [{"a": 1234, "b": 2}]
+
+
 def test_files_are_read_from_s3(tmp_path):
     pq.write_table(pa.Table.from_pylist(ROWS), tmp_path / "a")
     with run_s3_server() as s3:
