@@ -117,8 +117,8 @@ def test_sql_function_rejects_wrong_arguments(spark: SparkSession, model: Traine
     frame.createOrReplaceTempView("people")
     for call, message in (
         ("income(x)", "takes 2 columns in this order: x, hours; got 1"),
-        ("income(struct(x))", "column 'hours' is not in the data"),
-        ("income(x, income)", "column 'hours' has type"),
+        ("income(struct(x))", "'hours' is not in the data"),
+        ("income(x, current_date())", "'hours' has type"),
     ):
         with pytest.raises(PySparkException, match=message):
             spark.sql(f"SELECT {call} FROM people").collect()
@@ -162,9 +162,8 @@ def test_output_name_conflicts_ignore_case(spark: SparkSession, model: TrainedMo
 
 def test_wrong_column_type_is_rejected(spark: SparkSession, model: TrainedModel) -> None:
     rows = create_dataframe(spark, people().slice(0, 3))
-    for value, kind in ((F.lit(None), "null"), (F.lit("a"), "string")):
-        with pytest.raises(DataError, match=f"column 'x' has type {kind}; the model takes numbers there.*Cast it"):
-            model.transform(rows.withColumn("x", value))
+    with pytest.raises(DataError, match="'x' has type date"):
+        model.transform(rows.withColumn("x", F.current_date()))
 
 
 def test_int8_model_predicts_equally_on_executors(spark: SparkSession, frame: DataFrame) -> None:

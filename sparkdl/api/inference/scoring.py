@@ -100,10 +100,15 @@ class Scorer:
         return (0, 1) if self.probabilistic and self.prediction_shape in ((), (1,)) else ()
 
     @property
+    def output_width(self) -> int:
+        """Length of the vector outputs, such as the probabilities."""
+        return int(max(self.classes)) + 1 if self.outputs.index_by_label else math.prod(self.prediction_shape)
+
+    @property
     def chunk_rows(self) -> int:
         """Number of rows whose network inputs and outputs fit into CHUNK_BYTES."""
         input_bytes = 8 if isinstance(self.data.shape, Inputs) else self.params.itemsize
-        width = max(math.prod(self.model.out_shape), int(max(self.classes)) if self.outputs.index_by_label else 0)
+        width = max(math.prod(self.model.out_shape), self.output_width)
         return max(1, CHUNK_BYTES // (math.prod(self.data.shape) * input_bytes + width * BYTES_PER_OUTPUT))
 
     @property
@@ -136,22 +141,26 @@ class Scorer:
 
     def score(self, batch: pa.RecordBatch) -> pa.StructArray:
         """Compute the columns of `arrow_schema` for one batch. They are null for invalid rows."""
-        return pa.concat_arrays(list(self.score_batches([batch])))
+        (scored,) = self.score_batches([batch], split=False)
+        return scored
 
-    def score_batches(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.StructArray]:
-        """Yield the columns of `arrow_schema` in input order, at most `chunk_rows` rows at a time."""
-        schema = self.arrow_schema
-        for x, valid in self._encode(batches):
+    def score_batches(self, batches: Iterable[pa.RecordBatch], split: bool = True) -> Iterator[pa.StructArray]:
+        """Yield the columns of `arrow_schema` in input order: one array per chunk if `split`, else one per batch."""
+        schema, pending = self.arrow_schema, []
+        for x, valid, ends_batch in self._encode(batches):
             columns = {} if schema.names == ["unseen"] else self._compute_columns(x, valid, schema)
             if "unseen" in schema.names:
                 columns["unseen"] = _insert_nulls(_list_flagged_names(self.find_unseen(x), len(x)), valid)
-            yield pa.StructArray.from_arrays([columns[name] for name in schema.names], fields=list(schema))
+            pending.append(pa.StructArray.from_arrays([columns[name] for name in schema.names], fields=list(schema)))
+            if split or ends_batch:
+                yield pa.concat_arrays(pending) if len(pending) > 1 else pending[0]
+                pending.clear()
 
     def predict(self, table: pa.Table | Iterable[pa.RecordBatch]) -> Array:
         """Return probabilities or regression values of shape (N, *prediction_shape), with NaN for invalid rows."""
         batches = table.combine_chunks().to_batches() if isinstance(table, pa.Table) else table
         chunks = [np.empty((0, *self.prediction_shape), self.params.dtype)]
-        for x, valid in self._encode(batches):
+        for x, valid, _ in self._encode(batches):
             y = self.model.loss.link(self._run_network(x))
             chunks.append(np.full((len(valid), *y.shape[1:]), np.nan, y.dtype))
             chunks[-1][valid] = y
@@ -195,8 +204,8 @@ class Scorer:
         """For each categorical feature, return a mask (N,) of the encoded rows with an out-of-vocabulary value."""
         return {name: np.asarray((x[:, at] == UNSEEN).any(axis=1)) for name, at in self.vocabulary_slices.items()}
 
-    def _encode(self, batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[Array, Array]]:
-        """For each chunk of N rows, yield the network inputs of its valid rows and their mask (N,)."""
+    def _encode(self, batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[Array, Array, bool]]:
+        """For each chunk, yield the network inputs of its valid rows, their mask, and whether it ends a batch."""
         unseen, rows, step = Counter[str](), 0, self.chunk_rows
         for batch in batches:
             packing = self.data.checked(resolve(self.data.scoring_spec, batch.schema))
@@ -205,7 +214,7 @@ class Scorer:
                 x = self.data.preprocess(packed) if len(packed) else np.empty((0, *self.data.shape), self.params.dtype)
                 unseen.update({name: int(mask.sum()) for name, mask in self.find_unseen(x).items()})
                 rows += len(valid)
-                yield x, valid
+                yield x, valid, start + step >= batch.num_rows
         log_unseen_categories(unseen, rows)
 
     def _run_network(self, x: Array) -> Array:

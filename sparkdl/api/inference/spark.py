@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import itertools
+import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import pyarrow as pa
+from pyspark.errors import PySparkException
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
 from sparkdl.api.inference.arrow_function import create_udf, has_arrow_udf
-from sparkdl.api.inference.scoring import Scorer
+from sparkdl.api.inference.scoring import CHUNK_BYTES, Scorer
 from sparkdl.backends.spark.broadcast import SharedValue, share_once
 from sparkdl.data import DataInfo
 from sparkdl.data.schema import check_columns
@@ -26,6 +29,9 @@ from sparkdl.nn import for_inference
 
 __all__ = ["count_unseen", "create_scoring_udf", "is_case_sensitive", "match_names", "select_inputs", "transform"]
 
+log = logging.getLogger(__name__)
+
+COLUMNAR_INPUT = "spark.sql.execution.arrow.pythonUDF.columnarInput.enabled"
 TEMPORARY_COLUMN = "__sparkdl"
 VECTOR = T.ArrayType(T.DoubleType(), False)  # the UDF returns arrays, which the JVM converts to vectors
 
@@ -99,14 +105,31 @@ def create_scoring_udf(
     """
     model, params = for_inference(scorer.model, scorer.params)
     shared, outputs = share_once(spark, Scorer(model, params, scorer.data)), scorer.outputs
+    split = _prepare_split_output(spark, scorer)
 
     def score(arguments: Iterator[tuple[pa.Array, ...]]) -> Iterator[pa.Array]:
         batches = itertools.starmap(to_batch, arguments)
-        for scored in replace(_load_scorer(shared), outputs=outputs).score_batches(batches):
+        for scored in replace(_load_scorer(shared), outputs=outputs).score_batches(batches, split):
             yield scored if output is None else scored.field(output)
         freeze_modules()
 
     return create_udf(score, scorer.schema if output is None else scorer.schema[output].dataType)
+
+
+def _prepare_split_output(spark: SparkSession, scorer: Scorer) -> bool:
+    """Return whether the results of one input batch are too large to return at once, and if so allow splitting them.
+
+    The columnar UDF operator of recent Spark versions keeps a full input batch's results on the JVM heap, however the
+    UDF splits them. It can only be disabled for the whole session, which does not change any query's result.
+    """
+    batch_rows = int(spark.conf.get("spark.sql.execution.arrow.maxRecordsPerBatch", "10000") or 0)
+    row_bytes = 8 * scorer.output_width * sum(field.dataType == VECTOR for field in scorer.schema)
+    if not row_bytes or 0 < batch_rows * row_bytes <= CHUNK_BYTES:
+        return False
+    log.info("Setting %s to false, because predictions take %d bytes per row", COLUMNAR_INPUT, row_bytes)
+    with suppress(PySparkException):  # managed platforms may reject settings
+        spark.conf.set(COLUMNAR_INPUT, "false")
+    return True
 
 
 def _find_sources(df: DataFrame, names: Sequence[str], renamed: Mapping[str, str] | None) -> dict[str, str]:
