@@ -1,17 +1,16 @@
-"""Sixty nights of retraining on a shop's order lines, with what goes wrong in a lake, and every count checked.
+"""Replay 60 daily retraining runs on retail order lines, with injected faults, and verify every row count.
 
 python bench/nights.py [--data DIR] [--nights 60] [--first 2011-02-01] [--out out/nights] [--scratch 1]
 
-Each night a day arrives, and `conf/retrain-retail.toml` trains the version in service further: how much of a product is
-sold in the next week. On the way a day comes late, one is written again, one file is damaged, columns change their
-names and types, one run is killed, and two start at once. What each version was trained on is held against the same
-computed by pandas.
+Each run adds one day to the lake and retrains `conf/retrain-retail.toml`. The faults are a late day, a rewritten day, a
+corrupt file, a schema change, a kill and two concurrent runs. Each version's partitions are compared with an
+independent computation in pandas.
 
-Prints a table of the versions in Markdown: rows, decision, mean absolute error (of the logarithm of the quantity) on
-the two latest days with a known outcome, seconds. Two rivals are judged on the same rows: "as last week", and every
-`--scratch`-th night a model trained from scratch on all days, with the same settings (0: never).
+Prints a Markdown table with each run's rows, decision, time and mean absolute error of the log quantity. The baselines
+are last week's sales and, every `--scratch` runs (0: never), a model trained from scratch on all days.
 
-The data are looked for in DIR, by default $SPARKDL_DATA/retail: UCI's Online Retail, a folder for each day.
+DIR, by default $SPARKDL_DATA/retail, must hold the UCI Online Retail data set as Parquet, in one `day=YYYY-MM-DD`
+folder per day.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ from report import DATA
 from sparkdl.api.training.from_config import fit_config
 from sparkdl.config import Config, load
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.lake import Night, retrain
+from sparkdl.lake import RetrainResult, retrain
 from sparkdl.lake.registry.store import Registry
 from sparkdl.storage.files import LocalFiles
 
@@ -50,17 +49,17 @@ __all__ = ["main"]
 
 ROOT = Path(__file__).resolve().parents[1]
 CONF = ROOT / "conf" / "retrain-retail.toml"
-PATIENCE_S = 900.0  # for another process to come so far
+PATIENCE_S = 900.0  # how long to wait for a subprocess
 HEAD = """\
-| as of | version | new days | rows | decision | new | in service | as last week | from scratch | s | training | |
+| as of | version | new days | rows | decision | candidate | production | as last week | from scratch | s | overhead | |
 |---|---|---|---|---|---|---|---|---|---|---|---|"""
-# What happens in which night.
+# Index of the run in which each fault occurs.
 LATE, ARRIVES, AGAIN, DAMAGED, RENAMED, KILLED, TWO = 5, 11, 17, 23, 29, 35, 41
 
 
 @dataclass
-class Play:
-    """The state of the play: what the lake holds, and what the version in service should have been trained on."""
+class Replay:
+    """The simulated lake, and the days that the production version should have been trained on."""
 
     lake: Lake
     config: Config
@@ -70,7 +69,7 @@ class Play:
     table: list[str] = field(default_factory=list)
 
     def run(self, night: int, as_of: date, scratch: bool) -> None:
-        """One night, its checks, and its line of the table."""
+        """Perform and verify one run, and print its table row."""
         event, act = self.event(night, as_of)
         began = time.monotonic()
         result = act()
@@ -78,13 +77,14 @@ class Play:
         truth = Truth(self.lake, as_of)
         held, fresh = self.expected(truth)
         self.check(result, truth, fresh, held)
-        judged = result.record["evaluation"]["score"]
-        rival = truth.as_last_week(held)
-        anew = self.from_scratch(truth, held) if scratch else None
+        scores = result.record["evaluation"]["score"]
+        baseline = truth.as_last_week(held)
+        scratch_error = self.from_scratch(truth, held) if scratch else None
         phases = result.record["seconds"]
         cells = [
             as_of, result.record["version"], len(fresh), f"{sum(len(truth.rows[day]) for day in fresh):,}",
-            result.decision, f"{judged['challenger']:.3f}", _number(judged["champion"]), f"{rival:.3f}", _number(anew),
+            result.decision, f"{scores['challenger']:.3f}", _number(scores["champion"]), f"{baseline:.3f}",
+            _number(scratch_error),
             f"{seconds:.0f}", f"{seconds - phases['read'] - phases['train']:.0f}", event,
         ]  # fmt: skip
         self.table.append("| " + " | ".join(map(str, cells)) + " |")
@@ -92,8 +92,8 @@ class Play:
         if result.decision == "promoted":
             self.trained |= {day: truth.digest(day) for day in fresh}
 
-    def event(self, night: int, as_of: date) -> tuple[str, Callable[[], Night]]:
-        """Bring the lake into its state, and say what happens and how the night is run."""
+    def event(self, night: int, as_of: date) -> tuple[str, Callable[[], RetrainResult]]:
+        """Update the lake for a run. Return a description of the fault and a function that performs the run."""
         renamed = night >= RENAMED
         if night == LATE:
             return f"{as_of} is late", self.retrain(as_of)
@@ -105,24 +105,24 @@ class Play:
             self.lake.put(again := self.lake.days[self.lake.days.index(as_of) - 12], share=0.9)
             return f"{again} is written again", self.retrain(as_of)
         if night == DAMAGED:
-            return "a damaged file stops the night, then it is mended", lambda: self.damaged(as_of)
+            return "a corrupt file stops the run and is then replaced", lambda: self.run_with_corrupt_file(as_of)
         if night == KILLED:
-            return "killed while training, then started again", lambda: self.killed(as_of)
+            return "killed while training, then started again", lambda: self.run_with_kill(as_of)
         if night == TWO:
-            return "two runs at once", lambda: self.two(as_of)
+            return "two runs at once", lambda: self.run_concurrently(as_of)
         return "columns have other names and types" if night == RENAMED else "", self.retrain(as_of)
 
-    def retrain(self, as_of: date) -> Callable[[], Night]:
+    def retrain(self, as_of: date) -> Callable[[], RetrainResult]:
         return lambda: retrain(self.config, str(as_of), spark=self.spark)
 
-    def damaged(self, as_of: date) -> Night:
+    def run_with_corrupt_file(self, as_of: date) -> RetrainResult:
         self.lake.spoil(as_of)
-        with _refused(DataError, f"day={as_of}"):
+        with _expect_error(DataError, f"day={as_of}"):
             self.retrain(as_of)()
         self.lake.put(as_of)
         return self.retrain(as_of)()
 
-    def killed(self, as_of: date) -> Night:
+    def run_with_kill(self, as_of: date) -> RetrainResult:
         before = self.registry.current()
         job = self.job(as_of)
         _wait(lambda: any((self.out / "registry/sales" / "work").glob("*/*")), job)
@@ -131,10 +131,10 @@ class Play:
         assert self.registry.current() == before
         return self.retrain(as_of)()
 
-    def two(self, as_of: date) -> Night:
+    def run_concurrently(self, as_of: date) -> RetrainResult:
         job = self.job(as_of)
         _wait((self.out / "registry" / "sales" / "lock").exists, job)
-        with _refused(ConfigError, "is in use by"):
+        with _expect_error(ConfigError, "is in use by"):
             self.retrain(as_of)()
         assert job.wait(PATIENCE_S) == 0
         night = self.retrain(as_of)()
@@ -142,7 +142,7 @@ class Play:
         return night
 
     def job(self, as_of: date) -> subprocess.Popen[bytes]:
-        """The same night as a job of its own."""
+        """Start the run in a subprocess."""
         command = [sys.executable, str(ROOT / "jobs" / "retrain.py"), str(CONF), "--as-of", str(as_of)]
         changes = (f"lake.path={self.out / 'lake'}", f"registry.path={self.out / 'registry'}")
         environment = os.environ | {"PYTHONPATH": str(ROOT)}
@@ -157,13 +157,13 @@ class Play:
         return Registry(LocalFiles(), str(self.out / "registry"), "sales")
 
     def expected(self, truth: Truth) -> tuple[list[date], list[date]]:
-        """The days that are held out, and those that are trained on: all that are new or not as they were."""
+        """Return the expected holdout days and the expected new or changed training days."""
         new = [day for day in truth.rows if day not in self.trained]
         changed = [day for day in truth.rows if self.trained.get(day, truth.digest(day)) != truth.digest(day)]
         return new[-2:], sorted([*new[:-2], *changed])
 
-    def check(self, result: Night, truth: Truth, fresh: list[date], held: list[date]) -> None:
-        """Hold the version's own counts against those by other means."""
+    def check(self, result: RetrainResult, truth: Truth, fresh: list[date], held: list[date]) -> None:
+        """Compare the run's row counts with those computed by pandas."""
         record, version = result.record, self.registry.version(result.record["version"])
         assert record["window"]["fresh"] == len(fresh), (record["window"], fresh)
         assert record["rows"] == sum(len(truth.rows[day]) for day in fresh), record
@@ -175,15 +175,15 @@ class Play:
         assert {*map(date.fromisoformat, rows)} == {*self.trained, *fresh}
 
     def from_scratch(self, truth: Truth, held: list[date]) -> float:
-        """The error of a new model trained on all days but those held out."""
+        """Train a new model on all days except the holdout, and return its holdout error."""
         days = [day for day in truth.rows if day not in held]
         model = fit_config(load(CONF, ['training.metrics=["mae"]', "training.workers=1"]), truth.table(days))
         return float(model.evaluate(truth.table(held))["mae"])
 
 
 @contextmanager
-def _refused(kind: type[Exception], text: str) -> Iterator[None]:
-    """What happens in the context must fail with this error."""
+def _expect_error(kind: type[Exception], text: str) -> Iterator[None]:
+    """Require the context to raise an error of type `kind` whose message contains `text`."""
     try:
         yield
     except kind as error:
@@ -206,7 +206,7 @@ def _wait(ready: Callable[[], Any], job: subprocess.Popen[bytes]) -> None:
 
 
 def main() -> None:
-    """Play the nights and print the table."""
+    """Replay the runs and print the table."""
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     options.add_argument("--data", type=Path, default=DATA / "retail")
     options.add_argument("--out", type=Path, default=ROOT / "out" / "nights")
@@ -229,10 +229,10 @@ def main() -> None:
     spark = SparkSession.builder.master("local[2]").config(map=settings).getOrCreate()
     spark.sparkContext.setLogLevel("OFF")
     changes = (f"lake.path={args.out / 'lake'}", f"registry.path={args.out / 'registry'}")
-    play = Play(lake, load(CONF, changes), args.out, spark)
+    replay = Replay(lake, load(CONF, changes), args.out, spark)
     print(HEAD)
     for night, as_of in enumerate(lake.days[start : start + args.nights]):
-        play.run(night, as_of, bool(args.scratch) and night % args.scratch == 0)
+        replay.run(night, as_of, bool(args.scratch) and night % args.scratch == 0)
     spark.stop()
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import errno
 import posixpath
+import re
 import sys
-from collections.abc import Mapping
 
 from pyarrow import fs
 
@@ -17,7 +17,6 @@ from sparkdl.storage.files import (
     aside,
     warn_unsafe_locks,
 )
-from sparkdl.storage.filesystems import arrow_filesystem
 
 __all__ = ["ArrowFiles"]
 
@@ -27,14 +26,11 @@ class ArrowFiles:
 
     Args:
         store: URL that every path starts with, such as "s3a://bucket".
-        options: S3 settings that override the environment.
-
-    Raises:
-        ConfigError: If PyArrow does not support the URL or cannot connect.
+        filesystem: The result of `arrow_filesystem` for that URL. Defaults to PyArrow's own configuration.
     """
 
-    def __init__(self, store: str, *, options: Mapping[str, str] | None = None) -> None:
-        self._fs, prefix = arrow_filesystem(f"{store}/", options)
+    def __init__(self, store: str, *, filesystem: tuple[fs.FileSystem, str] | None = None) -> None:
+        self._fs, prefix = filesystem or fs.FileSystem.from_uri(re.sub(r"^s3[an]:", "s3:", f"{store}/"))
         self._store, self._prefix = store, prefix.rstrip("/")
 
     def read_bytes(self, path: str) -> bytes:

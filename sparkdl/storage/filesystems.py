@@ -55,7 +55,7 @@ def open_files(path: str, options: Mapping[str, str] | None = None) -> Files:
             return _connect(root[0], tuple(settings.items()), use_profile)
     from sparkdl.storage.arrow_fs import ArrowFiles
 
-    return ArrowFiles(root[0], options=options)
+    return ArrowFiles(root[0], filesystem=arrow_filesystem(f"{root[0]}/", options))
 
 
 def arrow_filesystem(path: str, options: Mapping[str, str] | None = None) -> tuple[FileSystem, str]:

@@ -8,7 +8,7 @@ import pytest
 
 from sparkdl.config import from_dict
 from sparkdl.errors import DataError
-from sparkdl.lake import Registry, retrain
+from sparkdl.lake import Registry, ServedModel, retrain, score_partition
 from sparkdl.lake.partitions.dataset import LakeTable
 from sparkdl.lake.partitions.manifest import Manifest
 from tests.support.lakes import ROWS, TABLES, day
@@ -93,3 +93,22 @@ def test_table_that_changes_after_listing_stops_the_run(spark, tmp_path, monkeyp
     with pytest.raises(DataError, match=f"rows from partition 3, but the lake's manifest lists {ROWS}"):
         retrain(config, "3")
     assert Registry.at(config.registry.path, "blobs").versions() == []
+
+
+@pytest.mark.parametrize("format", ["csv", "json"])
+def test_text_lake_keeps_the_model_column_types_across_runs(spark, tmp_path, format):
+    """The column `z` looks numeric in the later partitions, but the first version learned it as text."""
+    for number in range(1, 4):
+        frame = day(number).to_pandas().assign(z=["007", 'a "b"' if number == 1 else "7"] * (ROWS // 2))
+        path = tmp_path / "lake" / f"day=0{number}" / f"part.{format}"
+        path.parent.mkdir(parents=True)
+        path.write_text(
+            frame.to_csv(sep=";", index=False) if format == "csv" else frame.to_json(orient="records", lines=True)
+        )
+    sections = {name: TABLES[name] for name in ("training", "window", "registry")}
+    sections |= {"data": {"features": ["x", "z"], "label": "y"}, "lake": TABLES["lake"] | {"format": format}}
+    config = from_dict(sections, folder=str(tmp_path))
+    assert retrain(config, "2").record["rows"] == ROWS
+    assert "z has unseen values in 50.0% of the rows: 7." in retrain(config, "3").record["checks"]["warnings"]
+    score_partition(ServedModel(Registry.at(config.registry.path, "blobs")), "3", str(tmp_path / "out"))
+    assert {row.z for row in spark.read.parquet(str(tmp_path / "out")).collect()} == {"007", "7"}

@@ -19,7 +19,6 @@ from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.sources import open_source
 from sparkdl.lake.sources.listing import list_files
-from sparkdl.lake.validation.statistics import ColumnGroups, profile_rows
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
@@ -97,12 +96,10 @@ def test_csv_columns_are_matched_by_header(spark: SparkSession, tmp_path: Path) 
     source = open_source(spark, lake)
     seen = source.manifest("2")
     assert rows(source.read(seen, seen.values), "day", "x", "s") == [(1, 1.0, "a"), (2, 2.5, "b")]
-    (tmp_path / "day=2" / "p.csv").write_text("s,x\nb,2.5\n")
+    (tmp_path / "day=2" / "p.csv").write_text('s,x\n"15"" disk",2.5\n')
     source = open_source(spark, lake)
     seen = source.manifest("2")
-    kinds = ColumnGroups(("x",), ("s",), ())
-    with pytest.raises(DataError, match=r"/p.csv has the column '[xs]' where others have '[xs]'\. Write"):
-        profile_rows(source.read(seen, seen.values), "day", kinds, ())
+    assert rows(source.read(seen, seen.values), "day", "x", "s") == [(1, 1.0, "a"), (2, 2.5, '15" disk')]
 
 
 def test_local_and_hadoop_listings_agree(spark: SparkSession, tmp_path: Path) -> None:

@@ -12,10 +12,9 @@ from contextlib import suppress
 import pyarrow as pa
 import pytest
 
-from sparkdl.__main__ import main
 from sparkdl.config import from_dict
 from sparkdl.errors import DataError
-from sparkdl.lake import Registry, ServedModel, retrain, score_partition
+from sparkdl.lake import Registry, retrain
 from tests.support.lakes import ROWS, TABLES, day
 from tests.support.s3 import SECRET, run_s3_server
 from tests.support.spark_processes import ROOT, environment
@@ -28,6 +27,11 @@ import json, sys
 from sparkdl.config import from_dict
 from sparkdl.lake import retrain
 retrain(from_dict(json.loads(sys.argv[1])), "3")
+"""
+COMMANDS = """
+import json, sys
+from sparkdl.__main__ import main
+sys.exit(max(main(arguments) for arguments in json.loads(sys.argv[1])))
 """
 
 
@@ -80,11 +84,15 @@ def test_retrain_score_and_rollback_survive_a_kill_and_throttling(s3, settings, 
     s3.intercept = lambda request: None if next(counter) % 17 else "503 Slow Down"
     assert [retrain(config, as_of).decision for as_of in "34"] == ["promoted", "promoted"]
     assert [version.name for version in registry.versions()] == ["000002", "000003"]
-    options = {"form": "delta", "options": s3.options, "lake_options": s3.options}
-    assert score_partition(ServedModel(registry), "4", f"{s3.url}/out", **options) == ("000003", ROWS)
-    for command in ("list", "show", "diff", "rollback"):
-        assert main(["registry", command, registry.root]) == 0
-    assert score_partition(ServedModel(registry), "5", f"{s3.url}/out", **options) == ("000002", ROWS)
+    predict = ["predict", "--registry", s3.url, "--name", "blobs", "--output-format", "delta", f"{s3.url}/out"]
+    commands = [["registry", name, registry.root] for name in ("list", "show", "diff", "rollback")]
+    commands = [[*predict, "--as-of", "4"], *commands, [*predict, "--as-of", "5"]]
+    # In another process, because some deltalake calls hold the GIL, which the server in this process needs.
+    command = [sys.executable, "-c", COMMANDS, json.dumps(commands)]
+    result = subprocess.run(
+        command, cwd=ROOT, env=environment(), capture_output=True, text=True, timeout=600, check=False
+    )
+    assert result.returncode == 0, result.stderr[-3000:]
     scored = pa.table(deltalake.DeltaTable(f"{s3.url}/out", storage_options=s3.options).scan()).to_pylist()
     assert sorted((row["day"], row["model_version"]) for row in scored) == ROWS * [(4, "000003")] + ROWS * [
         (5, "000002")
@@ -94,7 +102,9 @@ def test_retrain_score_and_rollback_survive_a_kill_and_throttling(s3, settings, 
     with pytest.raises(DataError, match="Cannot open the delta table") as error:
         retrain(config, "5")
     assert [key for key, data in [*after_kill.items(), *s3.read_all().items()] if SECRET.encode() in data] == []
-    assert SECRET not in "".join([*capsys.readouterr(), caplog.text, str(error.value), repr(config)])
+    assert SECRET not in "".join(
+        [*capsys.readouterr(), result.stdout, result.stderr, caplog.text, str(error.value), repr(config)]
+    )
 
 
 def test_run_makes_under_200_requests_whatever_the_length_of_the_history(s3, settings):

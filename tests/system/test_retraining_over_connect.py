@@ -33,8 +33,7 @@ spark.stop()
 @pytest.mark.long
 def test_retrain_and_score_over_spark_connect(tmp_path):
     pytest.importorskip("deltalake")
+    env = environment(SPARK_TESTING="1")  # makes the Connect server bind a free port
     command = [sys.executable, "-c", CLIENT, str(tmp_path / "a folder")]
-    result = subprocess.run(
-        command, cwd=ROOT, env=environment(), capture_output=True, text=True, timeout=800, check=False
-    )
+    result = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True, timeout=800, check=False)
     assert result.returncode == 0, result.stderr[-4000:]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import json
-import math
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -23,10 +22,10 @@ from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.sources import backend_of
 from sparkdl.backends.base import Remote
 from sparkdl.backends.spark.errors import readable_errors
-from sparkdl.data import DataSpec, LabelMap, resolve
+from sparkdl.data import DataSpec, LabelMap
 from sparkdl.data.schema import check_columns
 from sparkdl.data.shards.hashing import owner
-from sparkdl.data.shards.pack import LabelledRows, labelled_rows
+from sparkdl.data.shards.pack import LabelledRows
 from sparkdl.data.spark.columns import Groups, bundled, named_column, restored
 from sparkdl.data.spark.materialize import packing_of
 from sparkdl.data.spark.session import parallelism
@@ -38,7 +37,6 @@ __all__ = ["BUCKETS", "Scores", "accumulate_scores", "check_comparable"]
 
 BUCKETS = 100  # hash buckets that the bootstrap resamples
 MAX_SLICE_VALUES = 1000  # distinct values allowed in a slice column
-PIECE_BYTES = 64 << 20  # limit on the network input per forward pass
 TABLE = "__table"  # column with the index of the dataset that a row came from
 UNKNOWN_CLASS_LOGIT = -1e9  # logit of a class that a model does not know
 
@@ -154,8 +152,7 @@ class _Evaluator:
     def scores(self, batches: Iterator[pa.RecordBatch] | Sequence[pa.RecordBatch]) -> Scores:
         """Accumulate the metric sums over record batches."""
         totals = self.create_empty()
-        sample = max(math.prod(m.data.shape) * m.params.itemsize for m in self.models)
-        step, start = max(1, PIECE_BYTES // sample), 0
+        step, start = min(scorer.chunk_rows for scorer in self.models), 0
         for batch in batches:
             for at in range(0, batch.num_rows, step):
                 totals = totals.plus(self._evaluate_chunk(batch.slice(at, step), start + at))
@@ -189,7 +186,7 @@ class _Evaluator:
             if spec in self.specs[:i]:
                 encoded.append(encoded[self.specs.index(spec)])
                 continue
-            rows = labelled_rows(chunk, scorer.data.checked(resolve(spec, chunk.schema)), start)
+            rows = scorer.pack_labelled(chunk, spec, start)
             if rows is None:
                 return []
             encoded.append(rows)
@@ -208,7 +205,7 @@ class _Evaluator:
 
     def _compute_outputs(self, scorer: Scorer, x: Array) -> Array:
         """Compute a model's outputs (N, ..., K), padded to the K classes of all models together."""
-        z = scorer.model.outputs(scorer.params, scorer.data.preprocess(x))
+        z = scorer.forward(x)
         own = scorer.data.labels
         if self.labels is None or own is None or own.classes == self.labels.classes or z.shape[-1] == 1:
             return z

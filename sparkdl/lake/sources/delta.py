@@ -17,7 +17,8 @@ from sparkdl.lake.sources.snapshots import Scan, format_partition_value, split_b
 
 __all__ = ["DeltaSnapshot", "import_deltalake"]
 
-MIN_VERSION = (1, 7)  # earlier versions omit deletion vectors from their list of files
+MIN_VERSION = (1, 6, 6)
+MIN_VERSION_FOR_DELETION_VECTORS = (1, 7)  # earlier versions omit them from the file list, so deletes go unnoticed
 READER_FEATURES = {"deletionVectors", "columnMapping", "timestampNtz", "v2Checkpoint", "vacuumProtocolCheck"}
 PARTITIONS_PER_SCAN = 64  # bounds the depth of the predicate
 
@@ -29,9 +30,13 @@ def import_deltalake() -> Any:
         import deltalake
     except ImportError as e:
         raise ConfigError(f"Delta tables require the deltalake package. {fix}") from e
-    if tuple(map(int, re.findall(r"\d+", deltalake.__version__)[:2])) < MIN_VERSION:
-        raise ConfigError(f"Delta tables require deltalake 1.7 or newer; got {deltalake.__version__}. {fix}")
+    if _parse_version(deltalake) < MIN_VERSION:
+        raise ConfigError(f"Delta tables require deltalake 1.6.6 or newer; got {deltalake.__version__}. {fix}")
     return deltalake
+
+
+def _parse_version(module: Any) -> tuple[int, ...]:
+    return tuple(map(int, re.findall(r"\d+", module.__version__)[:3]))
 
 
 class DeltaSnapshot:
@@ -41,7 +46,10 @@ class DeltaSnapshot:
         table = import_deltalake().DeltaTable(
             lake.path, None if version is None else int(version), stringify_options(lake)
         )
-        if unsupported := {*(table.protocol().reader_features or ())} - READER_FEATURES:
+        features = {*(table.protocol().reader_features or ())}
+        if "deletionVectors" in features and _parse_version(import_deltalake()) < MIN_VERSION_FOR_DELETION_VECTORS:
+            raise DataError(f"{lake.path} uses deletion vectors. Upgrade to deltalake 1.7, which requires Python 3.11.")
+        if unsupported := features - READER_FEATURES:
             raise DataError(
                 f"{lake.path} uses unsupported Delta features: {', '.join(sorted(unsupported))}. Install Delta's Spark "
                 "connector and set lake.table instead of lake.path and lake.format."

@@ -6,13 +6,15 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from pyspark.sql import DataFrame, SparkSession
-from pyspark.sql.types import StringType, StructField, StructType
+from pyspark.sql.types import StructField, StructType
 
 from sparkdl.backends.spark.hadoop_fs import spark_path
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.io.hive_partitions import partition_types, partition_values
+from sparkdl.data.io.options import FORMAT_NAMES
 from sparkdl.data.spark.columns import named_column
+from sparkdl.data.spark.files import read_files
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.sources.base import LakeFile, group_by_partition, summarize_partition
@@ -24,9 +26,9 @@ from sparkdl.versions import from_arrow_type
 
 __all__ = ["FileSource"]
 
-CSV = {"header": True, "inferSchema": True, "enforceSchema": False}  # the last: columns are held against each header
+
 # Clusters may skip unreadable files by default, which would silently drop rows that the manifest lists.
-READER_DEFAULTS = {"mergeSchema": True, "ignoreCorruptFiles": False, "ignoreMissingFiles": False}
+STRICT = {"ignoreCorruptFiles": False, "ignoreMissingFiles": False}
 
 
 class FileSource:
@@ -49,7 +51,7 @@ class FileSource:
             wanted,
         )
         self._spec, self.info = spec, info
-        self.is_text = lake.format in ("csv", "tsv", "json", "jsonl")
+        self.is_text = lake.format in FORMAT_NAMES
         self._listed: list[tuple[dict[str, str | None], LakeFile]] | None = None
         self._schemas: dict[str, StructType] = {}  # by file path
 
@@ -108,9 +110,24 @@ class FileSource:
                     f"{self._root}/{file.name} is empty, probably from an interrupted write. Rewrite or delete it."
                 )
         paths = [escape_glob(f"{self._root}/{file.name}") for file in files]
-        options = {**(CSV if self._lake.format == "csv" else READER_DEFAULTS), **self._lake.options}
+        name = self._lake.partition
+        with limit_listing_tasks(self._spark):
+            df = self._read_text(paths) if self.is_text else self._read_binary(paths)
+        if not any(name in folders for folders, _ in self._list_files()):
+            return df
+        return df.withColumn(name, cast_partition_column(named_column(name), df.schema[name].dataType, self._lake.type))
+
+    def _read_text(self, paths: Sequence[str]) -> DataFrame:
+        options, name = (
+            {"ignoreMissingFiles": False, **self._lake.options, "basePath": self._root},
+            self._lake.partition,
+        )
+        text = [name] if name in self._list_files()[0][0] else []
+        return read_files(self._spark, paths, self._lake.format, options, spec=self._spec, info=self.info, text=text)
+
+    def _read_binary(self, paths: Sequence[str]) -> DataFrame:
+        options, name = {"mergeSchema": True, **STRICT, **self._lake.options}, self._lake.partition
         reader = self._spark.read.format(self._lake.format).options(**options)
-        name, kind = self._lake.partition, self._lake.type
         kinds = partition_types([folders for folders, _ in self._list_files()], (name,))
         folders = [StructField(n, from_arrow_type(k)) for n, k in kinds.items()]
 
@@ -122,11 +139,7 @@ class FileSource:
             partitioned_reader = self._spark.read.format(self._lake.format).options(**options, basePath=self._root)
             return partitioned_reader.schema(StructType([*group.schema, *folders])).load(list(group.files))
 
-        with limit_listing_tasks(self._spark):
-            df = union_by_name(self._group_by_schema(paths, infer), load, self._wanted)
-        return (
-            df.withColumn(name, cast_partition_column(named_column(name), StringType(), kind)) if name in kinds else df
-        )
+        return union_by_name(self._group_by_schema(paths, infer), load, self._wanted)
 
     def _group_by_schema(self, paths: Sequence[str], infer: Inference) -> list[SchemaGroup]:
         """Group files by schema, inferring each file's schema only once."""

@@ -48,7 +48,7 @@ def test_file_operations_keep_keys_literal(s3, scheme):
 
 def test_folder_with_directory_markers_can_be_replaced(s3, caplog):
     path = f"{s3.url}/model"
-    publish_folder(ArrowFiles(s3.url), path, {"nested/a": b"old"})
+    publish_folder(ArrowFiles(s3.url, filesystem=arrow_filesystem(s3.url)), path, {"nested/a": b"old"})
     assert "model/" in s3.read_all()
     assert "Conditional writes are not available" in caplog.text
     publish_folder(open_files(path), path, {"b": b"new"}, overwrite=True)
