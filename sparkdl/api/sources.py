@@ -166,7 +166,7 @@ def arrow_rows(data: Any, needed: Sequence[str] = ()) -> pa.Table:
     """
     if isinstance(data, pa.Table):
         return data
-    if isinstance(data, getattr(sys.modules.get("pandas"), "DataFrame", ())):
+    if (pandas := sys.modules.get("pandas")) is not None and isinstance(data, pandas.DataFrame):
         if needed and {*needed} <= {*data.columns}:  # otherwise keep all, so that the error can list them
             data = data[[*dict.fromkeys(needed)]]
         try:

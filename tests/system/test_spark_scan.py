@@ -108,7 +108,7 @@ def test_spark_reads_what_a_task_cannot(spark, path, monkeypatch):
     with spool(df, spec, 2) as shards:
         expected = [h[:1] + h.train[1:] + h.valid[1:] for h in shards.handles], shards.info.to_json()
     tried = []
-    monkeypatch.setattr(spark_scan, "_holds", lambda *_: tried.append(1) or True)
+    monkeypatch.setattr(spark_scan, "_has_schema", lambda *_: tried.append(1) or True)
     with spool(df, spec, 2) as shards:
         assert ([h[:1] + h.train[1:] + h.valid[1:] for h in shards.handles], shards.info.to_json()) == expected
     assert tried

@@ -136,3 +136,11 @@ def test_files_written_by_spark_keep_the_training_time_zone(spark, tmp_path):
     for file_format in ("parquet", "csv", "json"):
         frame.write.save(str(tmp_path / file_format), file_format, header=True)
         assert model.evaluate(tmp_path / file_format) == pytest.approx(expected)
+
+
+@pytest.mark.long
+def test_data_text_keeps_leading_zeros_in_csv_columns_and_parquet_folders(spark, tmp_path):
+    spec = DataSpec("zip", "y", text="zip")
+    (tmp_path / "a.csv").write_text("zip,y\n01067,1\n")
+    read_files(spark, tmp_path / "a.csv", spec=spec).write.partitionBy("zip").parquet(str(tmp_path / "table"))
+    assert to_arrow(read_files(spark, tmp_path / "table", spec=spec)).to_pylist() == [{"zip": "01067", "y": 1}]
