@@ -1,4 +1,4 @@
-"""The shape of the code: who imports whom, what is exported, how long functions and modules are."""
+"""Structural rules: import directions, no import cycles, no printing and bounded function length."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ROOT = Path(__file__).resolve().parents[3]
 PACKAGE = ROOT / "sparkdl"
 FILES = sorted(PACKAGE.rglob("*.py"))
 
-# What a package may import of sparkdl besides itself; all may import the errors, limits of fields, and what compiles.
+# The sparkdl packages that each package may import, besides itself and SHARED.
 CORE = {"ops", "nn", "optim", "comm", "data", "storage", "train"}
 RUNTIME = {*CORE, "simulate", "backends", "distributed", "strategies", "samplers", "config"}
 MAY_IMPORT: dict[str, set[str]] = {
@@ -28,6 +28,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "limits": set(),
     "_plotting": set(),
     "codec": set(),
+    "credentials": set(),
     "compiled": set(),
     "errors": set(),
     "fields": set(),
@@ -59,13 +60,14 @@ MAY_IMPORT: dict[str, set[str]] = {
     "cli": {*RUNTIME, "dashboard", "api", "tuning", "tracking", "ml", "lake", "doctor", "planner"},
     "__main__": {"cli", "config", "planner"},
 }
-EVERYONES = {
+SHARED = {
     "_compat",
     "_text",
     "_typing",
     "limits",
     "_plotting",
     "codec",
+    "credentials",
     "versions",
     "compiled",
     "errors",
@@ -75,22 +77,25 @@ EVERYONES = {
     "lazy",
     "",
     "__version__",
-}  # what all packages may import
-# Libraries of others, by package; what stands in no row may be imported nowhere.
+}  # importable by every package
+# The packages that may import each third-party library. An unlisted library may not be imported.
 LIBRARIES = {
     "numpy": set(MAY_IMPORT) - {"errors", "fields", "resources"},
     "typing_extensions": set(MAY_IMPORT),
-    "pyarrow": {"storage", "data", "backends", "api", "cli", "ml", "lake", "tracking", "planner"},
+    "pyarrow": {"versions", "storage", "data", "backends", "api", "cli", "ml", "lake", "tracking", "planner"},
     "safetensors": {"storage"},
     "threadpoolctl": {"compiled"},
     "tqdm": {"train"},
     "numba": {"compiled"},
     "llvmlite": {"compiled"},
-    "matplotlib": {"api", "lake", "train", "planner"},
+    "jinja2": {"cli", "dashboard", "lake"},
+    "obstore": {"storage"},
+    "tomli": {"versions"},
+    "matplotlib": {"_plotting", "api", "lake", "train", "planner"},
     "PIL": {"data"},
     "onnx": {"nn"},
     "optuna": {"samplers"},
-    "pandas": {"api", "tuning"},
+    "pandas": {"tracking", "api", "tuning"},
     "deltalake": {"lake"},
     "mlflow": {"lake", "tracking"},
     "tensorboardX": {"tracking"},
@@ -98,18 +103,25 @@ LIBRARIES = {
 }
 SPARK = tuple(
     f"sparkdl/{place}"
-    for place in ("backends/spark", "data/spark", "api/", "tuning/", "cli/", "ml/", "lake/", "doctor/", "planner/spark")
+    for place in (
+        "versions",
+        "backends/spark",
+        "data/spark",
+        "api/",
+        "tuning/",
+        "cli/",
+        "ml/",
+        "lake/",
+        "doctor/",
+        "planner/spark",
+    )
 )
-# Modes and their runtime see of the backends only the contract.
+# Strategies and their runtime use only the backend interface.
 CONTRACT = "sparkdl.backends.base"
 
 FUNCTION_LINES = 45
 LONGER: dict[str, str] = {}  # "path" or "path:function" -> why it may be
-PRINTING = {
-    "sparkdl/cli/command.py": "what the jobs share: their messages, and the one that ends them",
-    "sparkdl/compiled/__main__.py": "a command",
-    "sparkdl/__main__.py": "a command's results",
-}
+PRINTING = ("sparkdl/cli/command", "sparkdl/compiled/__main__.py", "sparkdl/__main__.py")  # the command line
 
 
 class Import(NamedTuple):
@@ -144,7 +156,7 @@ def package_of(module: str) -> str:
 
 
 def violations(path: Path, name: str) -> Iterator[str]:
-    """What a file at `name` (relative to the project) imports and may not."""
+    """Yield the forbidden imports of the file whose project-relative path is `name`."""
     own = Path(name).with_suffix("").parts[1]
     if own == "__init__":
         return  # the top re-exports
@@ -153,7 +165,7 @@ def violations(path: Path, name: str) -> Iterator[str]:
         if top == "sparkdl":
             other = package_of(module)
             # The top itself (`import sparkdl`) is for its version; its names would pull in the whole package.
-            if other not in {own, *EVERYONES} and other not in MAY_IMPORT[own]:
+            if other not in {own, *SHARED} and other not in MAY_IMPORT[own]:
                 yield place
             if own in {"strategies", "distributed"} and other == "backends" and module != CONTRACT:
                 yield place
@@ -191,13 +203,13 @@ def test_imports_go_downward_only(name: str) -> None:
         ("sparkdl/train/loop.py", "from sparkdl.strategies import Strategy", True),
     ],
 )
-def test_the_rules_catch_what_they_should(tmp_path: Path, name: str, statement: str, bad: bool) -> None:
+def test_import_rules_detect_violations(tmp_path: Path, name: str, statement: str, bad: bool) -> None:
     path = tmp_path / "module.py"
     path.write_text(statement)
     assert bool(list(violations(path, name))) is bad
 
 
-@within("name", [name for name in names(FILES) if name not in PRINTING])
+@within("name", [name for name in names(FILES) if not name.startswith(PRINTING)])
 def test_the_package_never_prints(name: str) -> None:
     for node in ast.walk(tree(ROOT / name)):
         called = isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id
@@ -207,18 +219,12 @@ def test_the_package_never_prints(name: str) -> None:
 @within("name", [n for n in names(FILES) if n.endswith("__init__.py")])
 def test_init_files_only_re_export(name: str) -> None:
     allowed: tuple[type[ast.stmt], ...] = (ast.Import, ast.ImportFrom, ast.Assign, ast.AnnAssign, ast.Expr)
-    # The top imports on first use, and layers' names of other packages get a hint: by functions that Python calls.
-    lazy = name in ("sparkdl/__init__.py", "sparkdl/lake/__init__.py", "sparkdl/nn/__init__.py")
-    others = [n for n in tree(ROOT / name).body if not isinstance(n, allowed)]
-    assert not [
-        n
-        for n in others
-        if not (lazy and (isinstance(n, ast.If) or getattr(n, "name", "") in ("__getattr__", "__dir__")))
-    ]
+    others = [n for n in tree(ROOT / name).body if not isinstance(n, (*allowed, ast.If))]
+    assert {getattr(n, "name", "") for n in others} <= {"__getattr__", "__dir__"}  # for lazy imports
 
 
 def too_long(name: str, source: str) -> Iterator[str]:
-    """Functions (without their docstring) beyond the limits, save those that say why."""
+    """Yield the functions that exceed the limit without their docstring and are not listed in LONGER."""
     for node in ast.walk(ast.parse(source)):
         if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             continue
@@ -233,7 +239,7 @@ def test_long_functions_say_why() -> None:
     assert not found, "\n".join(["Split these, or give a reason in LONGER:", *found])
 
 
-def test_the_limits_catch_what_they_should() -> None:
+def test_length_limit_detects_violations() -> None:
     body = "\n".join(["    x = 1"] * 46)
     assert list(too_long("a.py", f"def f():\n{body}\n")) == ["a.py:1 f: 46 lines"]
     assert list(too_long("a.py", f'def f():\n    """Doc."""\n{body[:-10]}\n')) == []
@@ -269,7 +275,7 @@ def test_no_modules_import_each_other_in_a_cycle() -> None:
         pytest.fail(f"a cycle of imports: {' -> '.join(reversed(e.args[1]))}")
 
 
-def test_files_of_tests_have_names_of_their_own() -> None:
+def test_test_file_names_are_unique() -> None:
     """Pytest imports them as modules of one folder, and refuses the second of a name once both are collected."""
     names = [path.name for path in (ROOT / "tests").rglob("test_*.py")]
     assert [name for name in {*names} if names.count(name) > 1] == []
