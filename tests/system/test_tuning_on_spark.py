@@ -26,11 +26,11 @@ def test_trials_share_one_materialization_and_clean_up(spark: SparkSession, capl
     before = set(folder.iterdir()), set(context._jsc.getPersistentRDDs())
     caplog.set_level("INFO", "sparkdl.data.spark.materialize")
     common: dict[str, Any] = {"sampler": SuccessiveHalving(5, 2, 2), "training": Training(epochs=2, seed=2)}
-    found = search(spark.createDataFrame(rows).repartition(3), "mlp", SPEC, SPACE, **common)
-    same = search(rows, "mlp", SPEC, SPACE, **common, slots=2)
-    assert found.best.trial.values == same.best.trial.values
-    np.testing.assert_allclose(found.model.params, same.model.params, atol=1e-6)
-    assert caplog.text.count("spooled") == 1
+    result = search(spark.createDataFrame(rows).repartition(3), "mlp", SPEC, SPACE, **common, slots=1)
+    same = search(rows, "mlp", SPEC, SPACE, **common, slots=1)  # ASHA's promotions depend on the order of completion
+    assert result.best.trial.values == same.best.trial.values
+    np.testing.assert_allclose(result.model.params, same.model.params, atol=1e-6)
+    assert caplog.text.count("validation rows to") == 1
     assert (set(folder.iterdir()), set(context._jsc.getPersistentRDDs())) == before
     assert not list(scratch.rglob("shard-*"))
 
@@ -39,8 +39,8 @@ def test_trials_share_one_materialization_and_clean_up(spark: SparkSession, capl
 def test_killed_worker_is_recorded_as_failed_trial(spark: SparkSession) -> None:
     ways = ["killed", "well", "cannot be built"]
     df = spark.createDataFrame(blobs(80))
-    found = search(df, fragile, SPEC, {"model.how": ways}, sampler=GridSearch(), training=Training(epochs=1))
-    errors = {record.trial.values["model.how"]: record.error for record in found.records}
+    result = search(df, fragile, SPEC, {"model.how": ways}, sampler=GridSearch(), training=Training(epochs=1))
+    errors = {record.trial.values["model.how"]: record.error for record in result.records}
     assert errors["well"] is None
     assert "Python worker exited unexpectedly" in str(errors["killed"])
     assert "there is no such network" in str(errors["cannot be built"])
@@ -52,10 +52,10 @@ def test_killed_worker_is_recorded_as_failed_trial(spark: SparkSession) -> None:
 def test_trial_may_have_several_workers(spark: SparkSession) -> None:
     rows, space = blobs(80), {"optimizer.lr": [0.01, 0.1]}
     common: dict[str, Any] = {"sampler": GridSearch(), "training": Training(epochs=1)}
-    found = search(spark.createDataFrame(rows), "mlp", SPEC, space, workers=2, strategy=AllReduce(), **common)
+    result = search(spark.createDataFrame(rows), "mlp", SPEC, space, workers=2, strategy=AllReduce(), **common)
     alone = search(rows, "mlp", SPEC, space, **common)
     scores = [record.score for record in alone.records]
-    assert [record.score for record in found.records] == pytest.approx(scores, rel=1e-4)
+    assert [record.score for record in result.records] == pytest.approx(scores, rel=1e-4)
 
 
 @pytest.mark.long

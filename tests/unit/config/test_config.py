@@ -744,7 +744,7 @@ def test_columns_of_a_table_are_described_by_kind() -> None:
         ({"kind": "categry"}, 'Did you mean "category"'),
         ({"min_count": 3}, "data.columns.a.kind is required"),
         ({"kind": "category", "min_counts": 3}, "did you mean data.columns.a.min_count"),
-        ({"kind": "time", "parts": ["era"]}, "parts are some of minute, hour"),
+        ({"kind": "time", "parts": ["era"]}, "parts must be among minute, hour"),
         ({"kind": "number", "missing": "mode"}, "median"),
     ):
         with pytest.raises(ConfigError, match=re.escape(words)):

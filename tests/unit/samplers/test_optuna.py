@@ -14,10 +14,10 @@ optuna = pytest.importorskip("optuna")
 
 
 def test_optuna_learns_from_finished_trials() -> None:
-    found = play(OptunaSearch(40), PROBLEM, slots=2)
-    early, late = (sorted(f.cost for f in part)[5] for part in (found[:10], found[-10:]))
+    finished = play(OptunaSearch(40), PROBLEM, slots=2)
+    early, late = (sorted(f.cost for f in part)[5] for part in (finished[:10], finished[-10:]))
     assert late < early
-    assert {type(value) for value in found[0].trial.values.values()} == {float, int, str}
+    assert {type(value) for value in finished[0].trial.values.values()} == {float, int, str}
 
 
 def test_resumed_search_reports_earlier_trials_to_optuna(tmp_path: Path) -> None:
@@ -27,12 +27,12 @@ def test_resumed_search_reports_earlier_trials_to_optuna(tmp_path: Path) -> None
     for storage in (None, f"sqlite:///{tmp_path}/search.db"):
         sampler = OptunaSearch(9, storage=storage)
         before = play(sampler, PROBLEM, cost, most=5)
-        found = play(sampler, PROBLEM, cost, done=before)
-        assert found[:5] == before
-        assert [f.trial.number for f in found] == list(range(9))
+        finished = play(sampler, PROBLEM, cost, done=before)
+        assert finished[:5] == before
+        assert [f.trial.number for f in finished] == list(range(9))
     study = optuna.load_study(study_name="sparkdl", storage=storage)
     values = {t.user_attrs["sparkdl_trial"]: t.value for t in study.trials if t.state.name == "COMPLETE"}
-    expected = {f.trial.number: f.cost for f in found if f.trial.number != 2}
+    expected = {f.trial.number: f.cost for f in finished if f.trial.number != 2}
     assert {n: values.get(n) for n in expected if n < 8} == {n: c for n, c in expected.items() if n < 8}
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import threading
 from collections.abc import Sequence
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,6 +20,9 @@ from sparkdl import nn
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, Interrupted, ModelFormatError, TrainingError
 from sparkdl.optim import Adam, Cosine
+from sparkdl.samplers import Trial
+from sparkdl.storage.files import LocalFiles
+from sparkdl.storage.records import sealed
 from sparkdl.train import BestModel, Training
 from sparkdl.tuning import (
     Evolution,
@@ -31,7 +35,8 @@ from sparkdl.tuning import (
     run_search,
     search,
 )
-from sparkdl.tuning.journal import TrialRecord
+from sparkdl.tuning.journal import Journal, TrialRecord
+from sparkdl.tuning.scheduler import TrialScheduler
 from sparkdl.tuning.settings import TrialSettings
 from sparkdl.versions import tomllib
 from tests.support.reference import blobs
@@ -41,7 +46,7 @@ ROWS = blobs(160)
 EPOCHS = Training(epochs=4, seed=2)
 
 
-def find(space: Any = None, net: Any = "mlp", rows: Any = ROWS, **settings: Any) -> Search:
+def search_blobs(space: Any = None, net: Any = "mlp", rows: Any = ROWS, **settings: Any) -> Search:
     given: dict[str, Any] = {"training": EPOCHS, "slots": 2, "sampler": RandomSearch(5)} | settings
     return search(rows, net, SPEC, SPACE if space is None else space, **given)
 
@@ -49,12 +54,12 @@ def find(space: Any = None, net: Any = "mlp", rows: Any = ROWS, **settings: Any)
 def test_best_settings_reproduce_best_model(tmp_path: Path) -> None:
     """The weights are bitwise equal, although the trial was trained in two stages."""
     halving = SuccessiveHalving(6, reduction=2, rungs=2)
-    found = find(sampler=halving, schedule=Cosine())
-    pasted = tomllib.loads(found.to_toml())
+    result = search_blobs(sampler=halving, schedule=Cosine())
+    pasted = tomllib.loads(result.to_toml())
     assert pasted["training"]["best_model"] == {"monitor": "val_loss"}
     model = sparkdl.fit(
         ROWS,
-        nn.zoo.mlp(found.model.data.shape, 3, pasted.get("model", {}).get("hidden", (128,))),
+        nn.zoo.mlp(result.model.data.shape, 3, pasted.get("model", {}).get("hidden", (128,))),
         SPEC,
         optimizer=Adam(pasted.get("optimizer", {}).get("lr", 0.001)),
         schedule=Cosine(),
@@ -62,33 +67,33 @@ def test_best_settings_reproduce_best_model(tmp_path: Path) -> None:
         callbacks=[BestModel("val_loss")],
         workers=1,
     )
-    np.testing.assert_array_equal(found.model.params, model.params)
-    assert found.model.history["val_loss"] == model.history["val_loss"]
-    assert found.best.score == min(model.history["val_loss"])
-    assert found.best.epochs == 4
+    np.testing.assert_array_equal(result.model.params, model.params)
+    assert result.model.history["val_loss"] == model.history["val_loss"]
+    assert result.best.score == min(model.history["val_loss"])
+    assert result.best.epochs == 4
 
 
 def test_results_are_a_table_with_the_best_first() -> None:
-    found = find()
-    results = found.results
+    result = search_blobs()
+    results = result.results
     assert list(results.columns) == ["trial", "val_loss", "val_accuracy", "epochs", "seconds", *SPACE, "error"]
     assert sorted(results["trial"]) == list(range(5))
     assert list(results["val_loss"]) == sorted(results["val_loss"])
-    lines = repr(found).splitlines()  # as a notebook shows it
+    lines = repr(result).splitlines()  # as a notebook shows it
     assert len(lines) == 6
-    accuracy = f"{found.best.figures['val_accuracy']:.4f}"
-    assert lines[1].split()[:4] == [str(found.best.trial.number), f"{found.best.score:.4f}", accuracy, "4/4"]
-    assert found.model.evaluate(ROWS)["accuracy"] > 0.6
+    accuracy = f"{result.best.figures['val_accuracy']:.4f}"
+    assert lines[1].split()[:4] == [str(result.best.trial.number), f"{result.best.score:.4f}", accuracy, "4/4"]
+    assert result.model.evaluate(ROWS)["accuracy"] > 0.6
 
 
 @pytest.mark.parametrize("net", ["mlp", nn.zoo.mlp])
 def test_winning_baseline_reports_its_values(net: Any) -> None:
     space = {"optimizer.lr": [1e-9], "model.hidden": [[4]], "training.batch_size": [16], "loss.label_smoothing": [0.5]}
-    found = find(space, net, sampler=RandomSearch(2), monitor="val_accuracy")
-    assert found.best.trial.values == {}
-    assert found.results.loc[0, list(space)].to_list() == [0.001, (128,), 32, 0.0]
-    assert str(found).splitlines()[1].split()[-4:] == ["0.001", "[128]", "32", "0.0"]
-    assert tomllib.loads(found.to_toml()) == {
+    result = search_blobs(space, net, sampler=RandomSearch(2), monitor="val_accuracy")
+    assert result.best.trial.values == {}
+    assert result.results.loc[0, list(space)].to_list() == [0.001, (128,), 32, 0.0]
+    assert str(result).splitlines()[1].split()[-4:] == ["0.001", "[128]", "32", "0.0"]
+    assert tomllib.loads(result.to_toml()) == {
         "model": {"hidden": [128]} | ({"name": "mlp"} if net == "mlp" else {}),
         "loss": {"name": "softmax_cross_entropy", "label_smoothing": 0.0},
         "optimizer": {"name": "adam", "lr": 0.001},
@@ -99,20 +104,20 @@ def test_winning_baseline_reports_its_values(net: Any) -> None:
 def test_notebook_prints_one_line_per_trial(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    find(sampler=RandomSearch(2))
-    assert capsys.readouterr() == ("", "")  # a log hears of a search that takes long
+    search_blobs(sampler=RandomSearch(2))
+    assert capsys.readouterr() == ("", "")  # non-interactive output is throttled
     shell = SimpleNamespace(config={"IPKernelApp": {}})
     monkeypatch.setitem(sys.modules, "IPython", SimpleNamespace(get_ipython=lambda: shell))
-    find(sampler=RandomSearch(2))
+    search_blobs(sampler=RandomSearch(2))
     out, err = capsys.readouterr()
     assert [line.split()[:2] for line in sorted(out.splitlines())] == [["trial", "0"], ["trial", "1"]]
     assert err == ""
 
 
 def test_same_seed_gives_the_same_trials_on_any_slots() -> None:
-    one, three = (find(slots=slots) for slots in (1, 3))
+    one, three = (search_blobs(slots=slots) for slots in (1, 3))
     assert [(r.trial, r.score) for r in one.records] == [(r.trial, r.score) for r in three.records]
-    other = find(training=Training(epochs=4, seed=3))
+    other = search_blobs(training=Training(epochs=4, seed=3))
     assert {r.trial.values.get("optimizer.lr") for r in other.records} != {
         r.trial.values.get("optimizer.lr") for r in one.records
     }
@@ -121,72 +126,77 @@ def test_same_seed_gives_the_same_trials_on_any_slots() -> None:
 def test_failed_trials_are_recorded_and_search_continues() -> None:
     """On processes, of which one is killed."""
     ways = ["diverges", "killed", "cannot be built", "well"]
-    found = find({"model.how": ways}, fragile, sampler=GridSearch(), backend="processes")
-    assert found.best.trial.values["model.how"] == "well"
-    errors = {r.trial.values["model.how"]: r.error for r in found.records}
+    result = search_blobs({"model.how": ways}, fragile, sampler=GridSearch(), backend="processes")
+    assert result.best.trial.values["model.how"] == "well"
+    errors = {r.trial.values["model.how"]: r.error for r in result.records}
     assert errors["well"] is None
     assert "must be finite" in str(errors["diverges"])
     assert errors["killed"] == "the trial process ended with exit code -9"
     assert "there is no such network" in str(errors["cannot be built"])
-    assert "3 failed; trial " in str(found)
+    assert "3 failed; trial " in str(result)
 
 
 def test_search_space_can_supply_required_builder_argument() -> None:
     def build(in_shape: nn.Shape, classes: int, units: int) -> nn.Layer:
         return nn.Sequential((nn.Dense(units), nn.ReLU(), nn.Dense(classes)))
 
-    found = find({"model.units": [3, 5]}, build, sampler=RandomSearch(2))
-    assert {r.trial.values["model.units"] for r in found.records} == {3, 5}
-    assert found.settings["model"]["units"] in (3, 5)
+    result = search_blobs({"model.units": [3, 5]}, build, sampler=RandomSearch(2))
+    assert {r.trial.values["model.units"] for r in result.records} == {3, 5}
+    assert result.settings["model"]["units"] in (3, 5)
 
 
 def test_search_raises_if_all_trials_fail() -> None:
     with pytest.raises(TrainingError, match=r"All 2 trials have failed. trial 0: .*no such network.*; trial 1: "):
-        find({"model.how": ["cannot be built", "diverges"]}, fragile, sampler=GridSearch())
+        search_blobs({"model.how": ["cannot be built", "diverges"]}, fragile, sampler=GridSearch())
 
 
-def stopping(records: list[TrialRecord], after: int) -> Any:
-    """Presses Ctrl-C once so many trials have ended."""
+def interrupt_after(records: list[TrialRecord], count: int, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Build an `on_trial` callback that sends SIGINT after `count` trials and waits until it has been handled."""
+    handled, stop = threading.Event(), TrialScheduler.stop
+    monkeypatch.setattr(TrialScheduler, "stop", lambda self, reason: (stop(self, reason), handled.set()))
 
-    def hear(record: TrialRecord) -> None:
+    def on_trial(record: TrialRecord) -> None:
         records.append(record)
-        if len(records) == after:
+        if len(records) == count:
             os.kill(os.getpid(), signal.SIGINT)
+            assert handled.wait(60)
 
-    return hear
+    return on_trial
 
 
 @pytest.mark.parametrize("sampler", [SuccessiveHalving(8, reduction=2, rungs=3), PopulationBased(4, 2)], ids=str)
-def test_interrupted_search_resumes_without_repeating_trials(sampler: Any, tmp_path: Path) -> None:
+def test_interrupted_search_resumes_without_repeating_trials(
+    sampler: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     common: dict[str, Any] = {"sampler": sampler, "slots": 1}
-    whole, first, second = find(**common), list[TrialRecord](), list[TrialRecord]()
+    whole, first, second = search_blobs(**common), list[TrialRecord](), list[TrialRecord]()
     with pytest.raises(Interrupted, match="the search was interrupted after 5 trials") as caught:
-        find(**common, folder=str(tmp_path / "search"), on_trial=stopping(first, 5))
+        search_blobs(**common, folder=str(tmp_path / "search"), on_trial=interrupt_after(first, 5, monkeypatch))
     assert caught.value.result.stop_reason == "interrupted"
-    found = find(**common, folder=str(tmp_path / "search"), on_trial=second.append)
-    assert found.stop_reason is None
+    result = search_blobs(**common, folder=str(tmp_path / "search"), on_trial=second.append)
+    assert result.stop_reason is None
     keys = [record.trial.key for record in (*first, *second)]
     assert len(set(keys)) == len(keys)
-    assert [(r.trial, r.score) for r in found.records] == [(r.trial, r.score) for r in whole.records]
-    np.testing.assert_array_equal(found.model.params, whole.model.params)
-    again = find(**common, folder=str(tmp_path / "search"), on_trial=lambda record: pytest.fail("it was over"))
+    assert [(r.trial, r.score) for r in result.records] == [(r.trial, r.score) for r in whole.records]
+    np.testing.assert_array_equal(result.model.params, whole.model.params)
+    again = search_blobs(**common, folder=str(tmp_path / "search"), on_trial=lambda record: pytest.fail("it was over"))
     np.testing.assert_array_equal(again.model.params, whole.model.params)
     assert {p.name for p in (tmp_path / "search").iterdir()} == {"best", "search.json"}
 
 
 def test_folder_of_another_search_is_rejected(tmp_path: Path) -> None:
     folder = str(tmp_path / "search")
-    find(folder=folder, sampler=RandomSearch(1))
-    assert len(find(folder=folder, sampler=RandomSearch(2)).records) == 2  # more trials are no other search
+    search_blobs(folder=folder, sampler=RandomSearch(1))
+    assert len(search_blobs(folder=folder, sampler=RandomSearch(2)).records) == 2  # a search can be extended
     with pytest.raises(ConfigError, match=r"holds another search: training.epochs was 4, is 5"):
-        find(folder=folder, training=Training(epochs=5, seed=2))
+        search_blobs(folder=folder, training=Training(epochs=5, seed=2))
     with pytest.raises(ConfigError, match=r"data.rows was .*, is "):
-        find(folder=folder, rows=blobs(170))
+        search_blobs(folder=folder, rows=blobs(170))
     with pytest.raises(ConfigError, match=r"tune.space.optimizer.lr was .*, is "):
-        find({**SPACE, "optimizer.lr": [0.1]}, folder=folder)
+        search_blobs({**SPACE, "optimizer.lr": [0.1]}, folder=folder)
     (tmp_path / "search" / "search.json").write_text("{}")
     with pytest.raises(ModelFormatError, match=r"The search in .* cannot be read"):
-        find(folder=folder)
+        search_blobs(folder=folder)
 
 
 @pytest.mark.parametrize(
@@ -212,6 +222,38 @@ def test_invalid_search_is_rejected_before_any_trial(space: Any, settings: dict[
         search(ROWS, given.pop("net"), given.pop("spec"), space, **given)
 
 
+def test_journal_from_newer_release_is_rejected(tmp_path: Path) -> None:
+    (tmp_path / "search.json").write_bytes(sealed({"format_version": 2, "about": {}, "records": []}))
+    with pytest.raises(ModelFormatError, match="version 2"):
+        Journal(LocalFiles(), str(tmp_path), {})
+
+
+def test_journal_masks_storage_password_and_resumes_after_rotation(tmp_path: Path) -> None:
+    old, new = ({"tune.sampler.storage": f"postgresql://me:made-up-{i}@localhost/db"} for i in (1, 2))
+    path = tmp_path / "search.json"
+    path.write_bytes(sealed({"format_version": 1, "about": old, "records": []}))
+    Journal(LocalFiles(), str(tmp_path), new).add(TrialRecord(Trial(0, {})))
+    assert "made-up" not in path.read_text()
+    assert len(Journal(LocalFiles(), str(tmp_path), new).records) == 1
+
+
+def test_search_accepts_dicts_and_paths(tmp_path: Path) -> None:
+    net, sampler = {"name": "mlp", "hidden": [5]}, {"name": "random", "trials": 2}
+    outcome = search_blobs(
+        {"optimizer.lr": [0.1]}, net, sampler=sampler, training={"epochs": 1}, metrics="f1", folder=tmp_path
+    )
+    assert [record.epochs for record in outcome.records] == [1, 1]
+    assert outcome.model.model.layout.shapes()["dense_1/b"] == (5,)
+    assert "val_f1" in outcome.best.figures
+    assert (tmp_path / "search.json").exists()
+
+
+def test_oversized_grid_is_rejected() -> None:
+    space = {f"optimizer.{name}": Uniform(0.1, 0.9) for name in ("lr", "beta1", "beta2")}
+    with pytest.raises(ConfigError, match=r"grid points in tune\.space must be at most"):
+        search_blobs(space, sampler=GridSearch(1000))
+
+
 def people(rows: int = 240) -> pa.Table:
     rng = np.random.default_rng(0)
     age, job = rng.integers(18, 80, rows), rng.choice([*"abc"], rows)
@@ -221,9 +263,9 @@ def people(rows: int = 240) -> pa.Table:
 def test_search_keeps_unsearched_preset_defaults() -> None:
     table, spec = people(), sparkdl.DataSpec(("age", "job"), "y")
     space = {"optimizer.lr": [0.02], "model.members": [2], "model.hidden": [8]}
-    found = search(table, "tabular", spec, space, sampler=GridSearch(), training=Training(epochs=2))
-    assert found.monitor == "val_log_loss"
-    pasted = tomllib.loads(found.to_toml())
+    result = search(table, "tabular", spec, space, sampler=GridSearch(), training=Training(epochs=2))
+    assert result.monitor == "val_log_loss"
+    pasted = tomllib.loads(result.to_toml())
     assert pasted["optimizer"] == {
         "name": "adamw",
         "lr": 0.02,
@@ -234,7 +276,7 @@ def test_search_keeps_unsearched_preset_defaults() -> None:
         {"data": {"train": "x", "features": ["age", "job"], "label": "y"}, "training": {"epochs": 2}} | pasted
     )
     again = run_search(TrialSettings.of_config(config), from_dict_tune(["training.seed", 0]), table)
-    np.testing.assert_array_equal(again.model.params, found.model.params)
+    np.testing.assert_array_equal(again.model.params, result.model.params)
 
 
 def from_dict_tune(choice: Sequence[Any]) -> Any:
@@ -249,16 +291,16 @@ def test_networks_evolve_from_the_given_one(digits_folder: Path) -> None:
     net = nn.Sequential((nn.Conv2D(4, 3), nn.ReLU(), nn.MaxPool2D(2), nn.Flatten(), nn.Dense(10)))
     training = Training(epochs=1, batch_size=64)
     sampler = Evolution(8, population=4)
-    found = search(str(digits_folder / "train.parquet"), net, spec, {}, sampler=sampler, training=training, slots=2)
-    networks = [r.trial.values["model.layers"] for r in found.records]
+    result = search(str(digits_folder / "train.parquet"), net, spec, {}, sampler=sampler, training=training, slots=2)
+    networks = [r.trial.values["model.layers"] for r in result.records]
     assert len({str(layers) for layers in networks}) > 4
     assert all(layers[-1] == {"kind": "dense", "units": 10} for layers in networks)
-    layers = tomllib.loads(found.to_toml())["model"]["layers"]
+    layers = tomllib.loads(result.to_toml())["model"]["layers"]
     assert [layer["kind"] for layer in layers] == [
-        nn.layer.kind_of(type(layer)) for layer in found.model.model.net.layers
+        nn.layer.kind_of(type(layer)) for layer in result.model.model.net.layers
     ]  # type: ignore[attr-defined]
 
 
 def test_several_workers_share_a_trial() -> None:
-    one, two = (find(workers=workers, sampler=RandomSearch(2)) for workers in (1, 2))
+    one, two = (search_blobs(workers=workers, sampler=RandomSearch(2)) for workers in (1, 2))
     assert [r.score for r in two.records] == pytest.approx([r.score for r in one.records], rel=1e-4)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -265,3 +266,8 @@ def test_networks_learn_which_quadrant_is_bright(name: str) -> None:
         sums, _ = model.accumulate(params, grad, x, y, None, Ctx(train=True, rng=rng))
         params -= np.float32(0.1 / sums.weight) * grad
     assert np.mean(model.predict(params, x).argmax(axis=1) == y) == 1.0
+
+
+def test_guide_lists_every_zoo_model() -> None:
+    guide = (Path(__file__).parents[4] / "docs" / "networks.md").read_text(encoding="utf-8")
+    assert [name for name in ZOO if f"`{name}`" not in guide] == []

@@ -135,7 +135,7 @@ def test_backward_stops_at_first_trainable_layer(monkeypatch: pytest.MonkeyPatch
 
 
 def test_custom_layer_can_be_frozen() -> None:
-    from tests.unit.nn.test_own_layer import Affine
+    from tests.unit.nn.test_custom_layer import Affine
 
     model, params = model_of(nn.Sequential([nn.Dense(4), Affine(5), nn.Dense(3)]), (2,))
     frozen, vec = nn.freeze(model, params, ["affine_1"])
@@ -265,7 +265,7 @@ def test_unrelated_weights_are_rejected(partial: bool) -> None:
 
 
 def test_torchvision_weights_load_for_other_classes() -> None:
-    from tests.unit.nn.test_torchvision_weights import resnet_shapes
+    from tests.unit.nn.transforms.test_torchvision_weights import resnet_shapes
 
     state = {name: RNG.standard_normal(s) for name, s in resnet_shapes((2, 2, 2, 2), 2, classes=1000).items()}
     net = ZOO["resnet18"]((224, 224, 3), 5)
