@@ -1,9 +1,8 @@
-"""Proves, by symbolic execution, that a schedule cannot block and that it computes the right thing.
+"""Symbolic execution of collective schedules, to prove that they are correct and free of deadlock.
 
-All ranks run at once without any buffering: a message moves only when its receiver asks for it and its sender is at the
-step that sends it, and a step ends only when all of its messages have moved. A real transport buffers, and the executor
-waits for sends later than that: so what passes here cannot block there. Elements are symbolic: each is the set of ranks
-that contributed to it, and the expression that adds them up. Equal expressions mean equal bits.
+Messages are unbuffered: one moves only when both ranks have reached it. Real transports buffer, so a schedule that
+passes here cannot deadlock there. Each element tracks its contributing ranks and its summation expression; equal
+expressions imply bitwise identical results.
 """
 
 from __future__ import annotations
@@ -13,7 +12,8 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from sparkdl.comm.schedules.base import CollectiveSchedule, Recv, ScheduleStep, Send, cuts, planned
+from sparkdl.comm.schedules.base import CollectiveSchedule, Recv, ScheduleStep, Send, cuts, materialize_steps
+from sparkdl.errors import SparkdlError
 
 __all__ = [
     "ScheduleError",
@@ -27,14 +27,14 @@ __all__ = [
 ]
 
 
-class ScheduleError(AssertionError):
-    """A schedule that blocks, overwrites what it still needs, or computes something else; the message says where."""
+class ScheduleError(SparkdlError, AssertionError):
+    """A collective schedule deadlocks, overwrites data in use, or computes a wrong result."""
 
 
 class Term(NamedTuple):
-    """A symbolic element: the bit set of the ranks that contributed, and the number of the expression that adds them.
+    """A symbolic vector element: a bit mask of the contributing ranks and the id of its summation expression.
 
-    Rank r's own element is Term(1 << r, r); equal sums of equal terms have equal numbers.
+    Rank r starts with Term(1 << r, r). Identical expressions have the same id.
     """
 
     ranks: int
@@ -42,31 +42,33 @@ class Term(NamedTuple):
 
 
 class _SymbolicRank:
-    """One rank: its steps, the current one, and its symbolic vector."""
+    """One rank's progress through its schedule, and its symbolic vector."""
 
     def __init__(self, rank: int, steps: Sequence[ScheduleStep], values: list[Term]) -> None:
         self.rank, self.steps, self.values = rank, steps, values
         self.at = -1
         self.unsent = 0  # messages of this step that have not been received
-        self.wanted: deque[Recv] = deque()  # receives of this step that are left; the rank waits in the first
-        self.aside: list[tuple[Recv, list[Term]]] = []  # merges are done at the step's end
+        self.pending: deque[Recv] = deque()  # this step's pending receives; the rank blocks on the first
+        self.staged: list[tuple[Recv, list[Term]]] = []  # merges are done at the step's end
 
     @property
     def done(self) -> bool:
         return self.at == len(self.steps)
 
     @property
-    def blocked(self) -> str:
+    def wait_reason(self) -> str:
         what = (
-            f"waits for rank {self.wanted[0].peer}" if self.wanted else f"has {self.unsent} sends that nobody receives"
+            f"waits for rank {self.pending[0].peer}"
+            if self.pending
+            else f"has {self.unsent} sends that nobody receives"
         )
         return f"rank {self.rank}, step {self.at}, {what}"
 
 
 class _SymbolicRun:
-    """All ranks of one schedule, run until every step is over or nothing moves.
+    """Execute a schedule symbolically on all ranks, until it finishes or deadlocks.
 
-    Elements between two neighbouring `edges` go through the same messages, and are represented by one.
+    Elements between adjacent `edges` are in the same messages, so one term represents them all.
     """
 
     def __init__(self, plans: Sequence[Sequence[ScheduleStep]], edges: Sequence[int]) -> None:
@@ -78,30 +80,30 @@ class _SymbolicRun:
 
     def run(self) -> list[list[Term]]:
         for state in self.states:
-            self._enter(state)
+            self._start_step(state)
         while self.ready:
             state = self.ready.popleft()
-            while state.wanted and (offers := self.offers.get((state.wanted[0].peer, state.rank))):
-                self._take(state, offers.popleft())
-        stuck = [p.blocked for p in self.states if not p.done]
+            while state.pending and (offers := self.offers.get((state.pending[0].peer, state.rank))):
+                self._deliver(state, offers.popleft())
+        stuck = [p.wait_reason for p in self.states if not p.done]
         if stuck:
             raise ScheduleError(f"{len(stuck)} ranks are stuck: {'; '.join(stuck[:8])}")
         return [p.values for p in self.states]
 
-    def _enter(self, state: _SymbolicRank) -> None:
-        """Begin the next step: offer its sends, and ask for its first receive."""
+    def _start_step(self, state: _SymbolicRank) -> None:
+        """Start the rank's next step by posting its sends and receives."""
         state.at += 1
         if state.done:
             return
         sends, recvs = state.steps[state.at]
-        state.unsent, state.wanted, state.aside = len(sends), deque(recvs), []
+        state.unsent, state.pending, state.staged = len(sends), deque(recvs), []
         for send in sends:
             self.offers.setdefault((state.rank, send.peer), deque()).append(send)
             self.ready.append(self.states[send.peer])
 
-    def _take(self, state: _SymbolicRank, send: Send) -> None:
+    def _deliver(self, state: _SymbolicRank, send: Send) -> None:
         """Deliver the message that the rank waits for."""
-        recv = state.wanted.popleft()
+        recv = state.pending.popleft()
         sender = self.states[recv.peer]
         if send.stop - send.start != recv.stop - recv.start:
             raise ScheduleError(
@@ -109,20 +111,20 @@ class _SymbolicRun:
             )
         incoming = sender.values[self.number[send.start] : self.number[send.stop]]
         if recv.how == "merge":
-            state.aside.append((recv, incoming))
+            state.staged.append((recv, incoming))
         else:
             self._store(state, recv, incoming)
         sender.unsent -= 1
-        self._leave(sender)
-        self._leave(state)
+        self._advance(sender)
+        self._advance(state)
 
-    def _leave(self, state: _SymbolicRank) -> None:
-        """Begin the next step if this one is over."""
-        if state.unsent or state.wanted or state.done:
+    def _advance(self, state: _SymbolicRank) -> None:
+        """Advance the rank to its next step if all messages of the current step have been delivered."""
+        if state.unsent or state.pending or state.done:
             return
-        for recv, incoming in state.aside:
+        for recv, incoming in state.staged:
             self._store(state, recv, incoming)
-        self._enter(state)
+        self._start_step(state)
         self.ready.append(state)
 
     def _store(self, state: _SymbolicRank, recv: Recv, incoming: list[Term]) -> None:
@@ -135,16 +137,18 @@ class _SymbolicRun:
 
     def _add(self, a: Term, b: Term, state: _SymbolicRank) -> Term:
         if a.ranks & b.ranks:
-            raise ScheduleError(f"rank {state.rank}, step {state.at}: added twice, of {a.ranks:b} and {b.ranks:b}")
+            raise ScheduleError(f"rank {state.rank}, step {state.at}: rank mask {a.ranks & b.ranks:b} is added twice")
         return Term(a.ranks | b.ranks, self.forms.setdefault((a.form, b.form), len(self.states) + len(self.forms)))
 
 
 def _check_step(rank: int, number: int, step: ScheduleStep, size: int, count: int) -> None:
-    """Raises ScheduleError unless the step stays within bounds and no slice of it is written while it is in use."""
+    """Raise ScheduleError if a step is out of bounds or writes to a slice that is still in use."""
     where = f"rank {rank}, step {number}"
     for m in step.messages:
         if m.peer == rank or not 0 <= m.peer < size or not 0 <= m.start < m.stop <= count:
-            raise ScheduleError(f"{where}: [{m.start}, {m.stop}) of {count} elements, with rank {m.peer} of {size}")
+            raise ScheduleError(
+                f"{where}: {m} must name another rank below {size} and a non-empty range of {count} elements"
+            )
     for i, recv in enumerate(step.recvs):
         busy = [] if recv.how == "merge" else list[Send | Recv](step.sends)
         busy += [r for r in step.recvs[:i] if recv.how == "copy" or r.how != recv.how]
@@ -155,12 +159,15 @@ def _check_step(rank: int, number: int, step: ScheduleStep, size: int, count: in
 def run_symbolically(
     schedule: CollectiveSchedule, size: int, count: int, segment: int, bounds: Sequence[int] = ()
 ) -> tuple[list[list[Term]], list[int]]:
-    """Runs `schedule` on all ranks without buffering; each begins with its own term in every element.
+    """Execute a schedule symbolically on all ranks, without buffering.
 
-    Returns each rank's final terms, one for every interval between two edges, and the edges, at which the messages and
-    `bounds` cut the vector. Errors: ScheduleError.
+    Returns:
+        Each rank's final terms, one per interval, and the interval edges defined by the messages and `bounds`.
+
+    Raises:
+        ScheduleError: If the schedule is malformed or deadlocks.
     """
-    plans = [planned(schedule, rank, size, count, segment) for rank in range(size)]
+    plans = [materialize_steps(schedule, rank, size, count, segment) for rank in range(size)]
     edges = {0, count, *bounds}
     for rank, steps in enumerate(plans):
         for number, step in enumerate(steps):
@@ -173,15 +180,15 @@ def run_symbolically(
 
 
 def check_allreduce(schedule: CollectiveSchedule, size: int, count: int, segment: int) -> None:
-    """Raises ScheduleError unless every element ends on all ranks with everyone's contribution, once, in one form."""
+    """Raise ScheduleError unless all ranks end with the complete sum, added in the same order."""
     values, edges = run_symbolically(schedule, size, count, segment)
     for at, terms in zip(pairwise(edges), zip(*values, strict=True), strict=True):
         if terms[0].ranks != (1 << size) - 1 or len(set(terms)) != 1:
-            raise ScheduleError(f"elements {at} end as {set(terms)}")
+            raise ScheduleError(f"elements {at} must hold the same complete sum on all ranks, but end as {set(terms)}")
 
 
 def check_reduce(schedule: CollectiveSchedule, size: int, count: int, segment: int, root: int = 0) -> None:
-    """Raises ScheduleError unless every element ends on `root` with everyone's contribution, once."""
+    """Raise ScheduleError unless `root` ends with each rank's contribution exactly once."""
     values, edges = run_symbolically(schedule, size, count, segment)
     _check_full(values[root], edges, size)
 
@@ -189,7 +196,7 @@ def check_reduce(schedule: CollectiveSchedule, size: int, count: int, segment: i
 def check_reduce_scatter(
     schedule: CollectiveSchedule, size: int, count: int, segment: int, bounds: Sequence[int] | None = None
 ) -> None:
-    """Raises ScheduleError unless chunk r ends on rank r with everyone's contribution, once."""
+    """Raise ScheduleError unless each rank r ends with the complete sum of chunk r."""
     bounds = bounds or cuts(count, size)
     values, edges = run_symbolically(schedule, size, count, segment, bounds)
     for rank in range(size):
@@ -198,7 +205,7 @@ def check_reduce_scatter(
 
 
 def check_broadcast(schedule: CollectiveSchedule, size: int, count: int, segment: int, root: int = 0) -> None:
-    """Raises ScheduleError unless all ranks end with the root's vector."""
+    """Raise ScheduleError unless all ranks end with the root's vector."""
     values, edges = run_symbolically(schedule, size, count, segment)
     _check_owners(values, edges, [(0, count, root)])
 
@@ -206,7 +213,7 @@ def check_broadcast(schedule: CollectiveSchedule, size: int, count: int, segment
 def check_allgather(
     schedule: CollectiveSchedule, size: int, count: int, segment: int, bounds: Sequence[int] | None = None
 ) -> None:
-    """Raises ScheduleError unless chunk r of rank r ends on all ranks."""
+    """Raise ScheduleError unless chunk r of rank r ends on all ranks."""
     bounds = bounds or cuts(count, size)
     values, edges = run_symbolically(schedule, size, count, segment, bounds)
     _check_owners(values, edges, [(a, b, r) for r, (a, b) in enumerate(pairwise(bounds))])
@@ -215,7 +222,7 @@ def check_allgather(
 def _check_full(terms: Sequence[Term], edges: Sequence[int], size: int) -> None:
     for at, term in zip(pairwise(edges), terms, strict=False):
         if term.ranks != (1 << size) - 1:
-            raise ScheduleError(f"elements {at} end with the contributions {term.ranks:b} of {size} ranks")
+            raise ScheduleError(f"elements {at} need all {size} contributions; got the rank mask {term.ranks:b}")
 
 
 def _check_owners(values: list[list[Term]], edges: Sequence[int], owners: Iterable[tuple[int, int, int]]) -> None:

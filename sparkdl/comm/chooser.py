@@ -1,7 +1,7 @@
-"""Chooses the allreduce algorithm for each length, by the cost model with measured parameters and by short trials.
+"""Selection of the fastest allreduce algorithm for each message size.
 
-On a network the model would suffice. Where many ranks share few cores it does not: so the cheapest algorithms are also
-timed at a few lengths, and the model's times are corrected by how those compare with its predictions.
+The choice uses a cost model with measured link parameters. The model ignores contention for CPU cores, so the most
+promising algorithms are also benchmarked at a few sizes, and the predictions are corrected accordingly.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import DTypeLike
 
+from sparkdl._text import suggest
 from sparkdl._typing import Array
 from sparkdl.comm.arena_allreduce import arenas, in_butterfly_order, is_short, zeros
 from sparkdl.comm.collectives import ALLREDUCE_ALGORITHMS, SEGMENT_BYTES, AllreduceName, Reduction, allreduce, broadcast
@@ -26,24 +27,32 @@ from sparkdl.comm.topology import Hosts
 from sparkdl.comm.transport.base import Transport
 from sparkdl.errors import InvalidValueError
 
-__all__ = ["AllReducer", "Choice", "MeasuredLinks", "algorithms", "candidates", "tabulate", "timed_candidates"]
+__all__ = [
+    "AllReducer",
+    "Choice",
+    "MeasuredLinks",
+    "algorithms",
+    "build_choice_table",
+    "rank_algorithms",
+    "select_benchmark_candidates",
+]
 
 logger = logging.getLogger(__name__)
 
-LENGTHS = tuple(1 << k for k in range(6, 31))  # bytes for which the table is made
-TIMED = 3  # algorithms in a trial
-NOISE = 1.1  # a lead that may be chance
-FAR = 16  # trials say nothing about vectors of this many times the length of the longest one
-CROWDED = 1.5  # messages take that much longer when all ranks are busy: then the sum of all ranks' work matters, and
-LEAST_WORK, LEAST_WORK_BYTES = ("star", "tree"), 1 << 20  # the algorithms with least of it are timed up to this length
+LENGTHS = tuple(1 << k for k in range(6, 31))  # message sizes in bytes at which algorithms are compared
+TIMED = 3  # number of algorithms benchmarked per size
+NOISE = 1.1  # time ratios below this count as noise
+EXTRAPOLATION_LIMIT = 16  # corrections fade out at this multiple of the largest benchmarked size
+CONTENTION_RATIO = 1.5  # cores count as oversubscribed if messages slow down by this factor when all ranks send
+LOW_CPU, LOW_CPU_MAX_BYTES = ("star", "tree"), 1 << 20  # also benchmarked if cores are oversubscribed
 
-BUTTERFLIES = ("recursive_doubling", "rabenseifner", "shared")  # the last where its arenas allow it
+BUTTERFLIES = ("recursive_doubling", "rabenseifner", "shared")  # same summation order; see in_butterfly_order
 
 Times = Mapping[str, Mapping[int, float]]  # name -> bytes -> measured seconds
 
 
 class Choice(NamedTuple):
-    """Vectors of up to `limit` bytes take `algorithm`, with segments of `segment_bytes`."""
+    """The allreduce algorithm and segment size to use for vectors of up to `limit` bytes."""
 
     limit: int
     algorithm: str
@@ -51,9 +60,15 @@ class Choice(NamedTuple):
 
 
 class MeasuredLinks(NamedTuple):
-    """Links as measured: with all ranks busy, between two while the others rest, and within and between hosts.
+    """The measured link costs and the constraints that an algorithm is chosen under.
 
-    arenas: which ranks share memory, if any do. names: the algorithms that may be chosen; None: all.
+    Attributes:
+        flat: Link cost while all ranks communicate.
+        pair: Link cost between two ranks while the others are idle.
+        within: Link cost within a host.
+        between: Link cost between hosts.
+        arenas: The groups of ranks that share memory, if any.
+        names: The allowed algorithms, or None for all.
     """
 
     flat: LinkCost
@@ -65,60 +80,60 @@ class MeasuredLinks(NamedTuple):
 
 
 def algorithms(hosts: Hosts) -> dict[str, AllreduceName]:
-    """Returns the allreduce algorithms for ranks on these hosts, by name."""
-    found = dict(ALLREDUCE_ALGORITHMS)
+    """Return the allreduce algorithms that apply to this host layout, by name."""
+    available = dict(ALLREDUCE_ALGORITHMS)
     if hosts.nested:
-        found["hierarchical"] = HierarchicalSchedule(hosts)
+        available["hierarchical"] = HierarchicalSchedule(hosts)
         if hosts.leaders > 1:
-            found["hierarchical_sliced"] = HierarchicalSchedule(hosts, hosts.leaders)
-    return found
+            available["hierarchical_sliced"] = HierarchicalSchedule(hosts, hosts.leaders)
+    return available
 
 
-def candidates(hosts: Hosts, links: MeasuredLinks, nbytes: int) -> list[Candidate]:
-    """Returns all algorithms with the model's time for a vector of `nbytes`, the fastest first."""
+def rank_algorithms(hosts: Hosts, links: MeasuredLinks, nbytes: int) -> list[Candidate]:
+    """Return the allowed algorithms with their predicted times for `nbytes`, fastest first."""
     p = len(hosts.groups)
-    found = []
+    estimates = []
     for name, cost in COSTS.items():
-        segment = _segment(name, p, nbytes, links.flat)
-        found.append(Candidate(name, segment, cost(p, nbytes, links.flat, segment)))
+        segment = _choose_segment_bytes(name, p, nbytes, links.flat)
+        estimates.append(Candidate(name, segment, cost(p, nbytes, links.flat, segment)))
     if links.within and links.between:
         for name in algorithms(hosts).keys() - ALLREDUCE_ALGORITHMS:
             leaders = 1 if name == "hierarchical" else hosts.leaders
             seconds = hierarchical_cost(hosts, nbytes, links.within, links.between, leaders)
-            found.append(Candidate(name, SEGMENT_BYTES, seconds))
+            estimates.append(Candidate(name, SEGMENT_BYTES, seconds))
     if links.arenas:
         within, between = links.within or links.flat, links.between or links.flat
         seconds = shared_cost(links.arenas, nbytes, within, between, is_short(p, nbytes))
-        found.append(Candidate("shared", SEGMENT_BYTES, seconds))
-    allowed = [e for e in found if links.names is None or e.name in links.names]
+        estimates.append(Candidate("shared", SEGMENT_BYTES, seconds))
+    allowed = [e for e in estimates if links.names is None or e.name in links.names]
     return sorted(allowed, key=lambda e: (e.predicted_s, e.name))
 
 
-def timed_candidates(hosts: Hosts, links: MeasuredLinks, nbytes: int) -> list[Candidate]:
-    """Returns the algorithms to be timed: the fastest by the model, and on crowded cores those with the least work.
+def select_benchmark_candidates(hosts: Hosts, links: MeasuredLinks, nbytes: int) -> list[Candidate]:
+    """Select the algorithms to benchmark.
 
-    (The model knows ports, but not cores.)
+    These are the predicted fastest and, if cores are oversubscribed, those with the least total CPU work.
     """
-    ranked = candidates(hosts, links, nbytes)
+    ranked = rank_algorithms(hosts, links, nbytes)
     flat, pair = links.flat, links.pair or links.flat
-    crowded = flat.alpha > CROWDED * pair.alpha or flat.beta > CROWDED * pair.beta
-    cheap = LEAST_WORK if crowded and nbytes <= LEAST_WORK_BYTES else ()
+    crowded = flat.alpha > CONTENTION_RATIO * pair.alpha or flat.beta > CONTENTION_RATIO * pair.beta
+    cheap = LOW_CPU if crowded and nbytes <= LOW_CPU_MAX_BYTES else ()
     return [e for i, e in enumerate(ranked) if i < TIMED or e.name in cheap]
 
 
-def tabulate(hosts: Hosts, links: MeasuredLinks, times: Times) -> tuple[Choice, ...]:
-    """Returns the table of choices, limits ascending: the lowest predicted times, corrected by the trials."""
-    far = FAR * max((nbytes for timed in times.values() for nbytes in timed), default=0)
+def build_choice_table(hosts: Hosts, links: MeasuredLinks, times: Times) -> tuple[Choice, ...]:
+    """Choose an algorithm for each size range, from predicted times corrected by the benchmark `times`."""
+    far = EXTRAPOLATION_LIMIT * max((nbytes for timed in times.values() for nbytes in timed), default=0)
     corrections = _corrections(hosts, links, times, far)
     best = []
     for nbytes in LENGTHS:
-        ranked = candidates(hosts, links, nbytes)
+        ranked = rank_algorithms(hosts, links, nbytes)
         factors = {name: float(np.interp(math.log(nbytes), *curve)) for name, curve in corrections.items()}
-        unknown = max([0.0, *factors.values()])  # what was never timed is trusted no more than the worst that was
+        unknown = max([0.0, *factors.values()])  # unmeasured algorithms get the worst measured correction
         seconds = {e: e.predicted_s * math.exp(factors.get(e.name, unknown)) for e in ranked}
         first = min(ranked, key=seconds.__getitem__)
-        # The ring loads all links evenly and never changes partners: beyond the trials it is chosen where it seems as
-        # good as others that send messages.
+        # The ring loads all links evenly and keeps its peers, so beyond the benchmarked sizes it wins ties against
+        # other message-based algorithms.
         rings = [e for e in ranked if e.name == "ring" and nbytes >= far and seconds[e] <= NOISE * seconds[first]]
         best.append(rings[0] if rings and first.name != "shared" else first)
     rows = []
@@ -133,15 +148,15 @@ def tabulate(hosts: Hosts, links: MeasuredLinks, times: Times) -> tuple[Choice, 
 def _corrections(
     hosts: Hosts, links: MeasuredLinks, times: Times, far: int
 ) -> dict[str, tuple[list[float], list[float]]]:
-    """By how much each algorithm was slower in its trials than the model says, against the median of the others.
+    """Compute each algorithm's measured-to-predicted time ratio, relative to the median algorithm.
 
-    {name: (log bytes, log factors)}, to be interpolated. Less than NOISE counts as nothing, and so does everything from
-    `far` bytes on: there bytes decide, which the model knows.
+    Returns {name: (log bytes, log ratios)} for interpolation. The correction is zero within NOISE, and from `far` bytes
+    on, where bandwidth dominates and the cost model is accurate.
     """
     ratios: dict[int, dict[str, float]] = {}
     for name, timed in times.items():
         for nbytes, seconds in timed.items():
-            predicted = next(e.predicted_s for e in candidates(hosts, links, nbytes) if e.name == name)
+            predicted = next(e.predicted_s for e in rank_algorithms(hosts, links, nbytes) if e.name == name)
             ratios.setdefault(nbytes, {})[name] = math.log(seconds / predicted)
     curves: dict[str, tuple[list[float], list[float]]] = {name: ([], []) for name in times}
     for nbytes in sorted(ratios):
@@ -156,20 +171,29 @@ def _corrections(
     return curves
 
 
-def _segment(name: str, p: int, nbytes: int, link: LinkCost) -> int:
-    """Bytes of a segment, a power of two, so that neighbouring lengths share a row of the table."""
+def _choose_segment_bytes(name: str, p: int, nbytes: int, link: LinkCost) -> int:
+    """Return an algorithm's segment size in bytes, rounded to a power of two so that similar sizes share it."""
     if name != "chain":
         return SEGMENT_BYTES
     return 1 << round(math.log2(best_segment(p, nbytes, link)))
 
 
 class AllReducer:
-    """Allreduce over one transport, by the algorithm that suits each length.
+    """Allreduce that selects the fastest algorithm for each message size.
 
-    All ranks create it together. Unless `algorithm` names one, they measure the links, time algorithms for up to
-    `budget_s` seconds, and use rank 0's table. hosts: the host names in rank order, by default the transport's.
-    reproducible: choose among those that add up in one order (see `schedules.halving`), so that the bits of a sum
-    depend on the number of ranks alone. table: one that was found before. links: what was measured, if anything.
+    All ranks must construct it together. Unless `algorithm` or `table` is given, they measure the links, benchmark the
+    algorithms and adopt rank 0's choices.
+
+    Args:
+        t: This rank's transport.
+        hosts: The host name of each rank. Defaults to the transport's hosts.
+        algorithm: The name of an algorithm to use for all sizes.
+        budget_s: Time limit for benchmarking, in seconds.
+        reproducible: Only use algorithms with the same summation order, so that results do not depend on the choice.
+        table: The `table` attribute of an earlier instance, to skip the measurements.
+
+    Raises:
+        ValueError: If the algorithm is unknown or `hosts` has the wrong length.
     """
 
     def __init__(
@@ -189,10 +213,10 @@ class AllReducer:
             )
         self.schedules = algorithms(self.hosts)
         if algorithm is not None and algorithm not in self.schedules:
-            known = ", ".join(self.schedules)
-            raise InvalidValueError(f"no allreduce algorithm is called {algorithm!r} on these hosts; there are {known}")
+            hint = suggest(algorithm, self.schedules)
+            raise InvalidValueError(f"Allreduce algorithm {algorithm!r} is not available on these hosts. {hint}")
         self.links: MeasuredLinks | None = None
-        self._free = algorithm is None
+        self._automatic = algorithm is None
         if algorithm is not None or t.size == 1:
             self.table: tuple[Choice, ...] = (Choice(1 << 62, algorithm or "ring", SEGMENT_BYTES),)
         elif table is not None:
@@ -202,29 +226,48 @@ class AllReducer:
         self._limits = [choice.limit for choice in self.table]
 
     def choice(self, nbytes: int) -> Choice:
-        """Returns the row of the table for a vector of `nbytes`."""
+        """Look up the algorithm for a message size.
+
+        Args:
+            nbytes: Size of the vector in bytes.
+
+        Returns:
+            The algorithm's name and segment size, and the largest size that they apply to.
+        """
         return self.table[bisect_left(self._limits, nbytes)]
 
     def allreduce(self, vec: Array, op: Reduction = "sum", tag: int = 0) -> None:
-        """Reduces vec (n,) over all ranks, in place.
+        """Reduce a vector across all ranks, in place.
 
-        If vec is a part of what `zeros` made, it must be the same part on all ranks.
+        Args:
+            vec: Contiguous vector (n,). A slice of a vector from `zeros` must be the same slice on all ranks.
+            op: "sum", "mean" or "max".
+            tag: Message tag, which must match on all ranks.
+
+        Raises:
+            CommError: If communication fails.
         """
         _, name, segment_bytes = self.choice(vec.nbytes)
-        if self._free and not is_short(self.transport.size, vec.nbytes) and self._is_common(vec):
+        if self._automatic and not is_short(self.transport.size, vec.nbytes) and self._is_in_shared_memory(vec):
             name = "shared"
         allreduce(self.transport, vec, op, self.schedules[name], segment_bytes, tag)
 
     def zeros(self, count: int, dtype: DTypeLike = np.float32) -> Array:
-        """Returns a vector (count,) of zeros in memory that all ranks of the host can read: it is reduced fastest.
+        """Allocate a vector that ranks on one host can reduce without copying.
 
-        All ranks call it together, with the same arguments. It is meant for long-lived vectors, since their memory is
-        kept until the transport is closed. Where ranks share none it is an ordinary vector.
+        All ranks must call this with the same arguments. The memory is held until the transport is closed.
+
+        Args:
+            count: Number of elements.
+            dtype: Element type.
+
+        Returns:
+            A zero vector in shared memory, or in private memory if no ranks share a host.
         """
         return zeros(self.transport, count, np.dtype(dtype))
 
-    def _is_common(self, vec: Array) -> bool:
-        """Whether all ranks can read vec where it is: then nothing is faster."""
+    def _is_in_shared_memory(self, vec: Array) -> bool:
+        """Return whether `vec` is in shared memory that every rank can read."""
         arena = self.transport.arena
         return arena is not None and len(arena.members) == self.transport.size and arena.find(vec)[0] >= 0
 
@@ -241,14 +284,16 @@ class AllReducer:
         if reproducible:
             links = links._replace(names=frozenset(BUTTERFLIES if in_butterfly_order(layout) else BUTTERFLIES[:2]))
         self.links = links
-        times = time_candidates(t, self.schedules, lambda nbytes: timed_candidates(hosts, links, nbytes), budget_s)
-        table = self._agreed(tabulate(hosts, links, times))
+        times = time_candidates(
+            t, self.schedules, lambda nbytes: select_benchmark_candidates(hosts, links, nbytes), budget_s
+        )
+        table = self._broadcast_choices(build_choice_table(hosts, links, times))
         if t.rank == 0:
-            _log(t.size, links, table)
+            _log_choices(t.size, links, table)
         return table
 
-    def _agreed(self, table: tuple[Choice, ...]) -> tuple[Choice, ...]:
-        """Rank 0's table."""
+    def _broadcast_choices(self, table: tuple[Choice, ...]) -> tuple[Choice, ...]:
+        """Broadcast rank 0's algorithm choices and return them."""
         names = list(self.schedules)
         code = np.zeros((len(LENGTHS), 3), np.int64)
         code[: len(table)] = [(c.limit, names.index(c.algorithm), c.segment_bytes) for c in table]
@@ -256,11 +301,11 @@ class AllReducer:
         return tuple(Choice(limit, names[index], segment) for limit, index, segment in code.tolist() if limit)
 
 
-def _log(size: int, links: MeasuredLinks, table: tuple[Choice, ...]) -> None:
+def _log_choices(size: int, links: MeasuredLinks, table: tuple[Choice, ...]) -> None:
     for name, link in links._asdict().items():
         if isinstance(link, LinkCost):
-            figures = link.alpha * 1e6, 1e-9 / link.beta, 1e-9 / link.gamma
-            logger.info("%d ranks, %s: alpha %.0f us, 1/beta %.2f GB/s, 1/gamma %.2f GB/s", size, name, *figures)
+            numbers = link.alpha * 1e6, 1e-9 / link.beta, 1e-9 / link.gamma
+            logger.info("%d ranks, %s: alpha %.0f us, 1/beta %.2f GB/s, 1/gamma %.2f GB/s", size, name, *numbers)
     for choice in table:
-        limit = f"up to {choice.limit} bytes" if choice.limit < 1 << 62 else "beyond"
+        limit = f"up to {choice.limit} bytes" if choice.limit < 1 << 62 else "for larger sizes"
         logger.info("allreduce %s: %s, segments of %d bytes", limit, choice.algorithm, choice.segment_bytes)

@@ -1,9 +1,8 @@
-"""Collectives: functions over a transport that all ranks call together, with vectors of equal length and dtype.
+"""Collective operations. All ranks must call them together, with vectors of equal length and dtype.
 
-Each carries out a schedule (`schedules`), whose correctness `checker` proves; only `shared_allreduce` works in shared
-memory instead. All ranks end with the same bits. Vectors are contiguous, one-dimensional, of float64, float32, float16
-or an integer type, of any length, and are changed in place. A `tag` marks an operation's messages: a rank that is at
-another operation gets an error, not its data. Errors are the transport's CommError, with a note on what failed.
+Vectors are contiguous 1-D float or integer arrays and are modified in place. Results are bitwise identical on all
+ranks. The `tag` identifies an operation, so that mismatched calls raise an error instead of mixing data. An unsuitable
+vector raises ValueError, and a communication failure raises CommError.
 """
 
 from __future__ import annotations
@@ -15,9 +14,10 @@ from typing import Literal
 
 import numpy as np
 
+from sparkdl._text import suggest
 from sparkdl._typing import Array
 from sparkdl.comm.arena_allreduce import SharedMemoryAllreduce
-from sparkdl.comm.executor import MAX_UNDERWAY, compiled, execute
+from sparkdl.comm.executor import MAX_IN_FLIGHT, compile_schedule, execute
 from sparkdl.comm.schedules import (
     ALLREDUCE,
     CollectiveSchedule,
@@ -63,10 +63,10 @@ Reduction = Literal["sum", "mean", "max"]
 AllreduceName = CollectiveSchedule | SharedMemoryAllreduce
 
 ALLREDUCE_ALGORITHMS: dict[str, AllreduceName] = {**ALLREDUCE, "shared": SharedMemoryAllreduce()}
-"""The allreduce algorithms that have no parameters, by name: schedules, and the one in shared memory."""
+"""Allreduce algorithms by name, except those that depend on the host layout."""
 
 SEGMENT_BYTES = 1 << 19
-TREE_BYTES = 1 << 16  # up to this length a tree, with its few rounds, is faster than a chain, with its few bytes
+TREE_BYTES = 1 << 16  # up to this size the low-latency tree beats the high-bandwidth chain
 
 
 def allreduce(
@@ -77,92 +77,197 @@ def allreduce(
     segment_bytes: int = SEGMENT_BYTES,
     tag: int = 0,
 ) -> None:
-    """Reduces vec (n,) over all ranks, in place: each ends with the same sum, mean or maximum.
+    """Reduce a vector across all ranks, in place.
 
-    `algorithm` is a name in `ALLREDUCE_ALGORITHMS` or any allreduce schedule; `AllReducer` chooses one. The
-    mean is the sum divided at the end, so a float16 sum must fit float16; integers have none. Errors: ValueError for
-    an unsuitable vector or an unknown name.
+    Args:
+        t: This rank's transport.
+        vec: Contiguous vector (n,), overwritten with the result.
+        op: "sum", "mean" or "max". The mean divides at the end, so the sum must fit the dtype.
+        algorithm: An algorithm's name or an allreduce schedule. Use `AllReducer` to choose automatically.
+        segment_bytes: Maximum message size of a pipelined algorithm.
+        tag: Message tag, which must match on all ranks.
+
+    Raises:
+        ValueError: If the vector is unsuitable or the algorithm is unknown.
+        CommError: If communication fails.
+
+    Example:
+        >>> from concurrent.futures import ThreadPoolExecutor
+        >>> from sparkdl.comm import in_process_group
+        >>> vectors = [np.array([1.0, 2.0]), np.array([10.0, 20.0])]
+        >>> with ThreadPoolExecutor(2) as pool:
+        ...     _ = list(pool.map(allreduce, in_process_group(2), vectors))
+        >>> vectors[0].tolist()
+        [11.0, 22.0]
     """
-    _check(vec)
+    _check_vector(vec)
     if op == "mean" and vec.dtype.kind != "f":
         raise InvalidValueError(f"a mean needs a floating-point vector; got {vec.dtype}. Take the sum and divide it.")
     if isinstance(algorithm, str):
         if algorithm not in ALLREDUCE_ALGORITHMS:
             raise InvalidValueError(
-                f"no allreduce algorithm is called {algorithm!r}; there are {', '.join(ALLREDUCE_ALGORITHMS)}"
+                f"Unknown allreduce algorithm {algorithm!r}. {suggest(algorithm, ALLREDUCE_ALGORITHMS)}"
             )
         algorithm = ALLREDUCE_ALGORITHMS[algorithm]
     if isinstance(algorithm, SharedMemoryAllreduce):
         algorithm.reduce(t, vec, "sum" if op == "mean" else op, tag)
     else:
-        _run(t, algorithm, vec, "sum" if op == "mean" else op, segment_bytes, tag)
+        _run_schedule(t, algorithm, vec, "sum" if op == "mean" else op, segment_bytes, tag)
     if op == "mean":
         np.divide(vec, t.size, out=vec)
 
 
 def star_allreduce(t: Transport, vec: Array, op: Reduction = "sum", tag: int = 0) -> None:
-    """Reduces vec over all ranks through rank 0, in place."""
+    """Allreduce in place by sending every vector to rank 0, which sends back the result.
+
+    Args:
+        t: This rank's transport.
+        vec: Contiguous vector (n,), overwritten with the result.
+        op: "sum", "mean" or "max".
+        tag: Message tag, which must match on all ranks.
+    """
     allreduce(t, vec, op, "star", tag=tag)
 
 
 def tree_allreduce(t: Transport, vec: Array, op: Reduction = "sum", tag: int = 0) -> None:
-    """Reduces vec over all ranks up and down a binomial tree, in place."""
+    """Allreduce in place by a reduce and a broadcast along a binomial tree.
+
+    Args:
+        t: This rank's transport.
+        vec: Contiguous vector (n,), overwritten with the result.
+        op: "sum", "mean" or "max".
+        tag: Message tag, which must match on all ranks.
+    """
     allreduce(t, vec, op, "tree", tag=tag)
 
 
 def recursive_doubling_allreduce(t: Transport, vec: Array, op: Reduction = "sum", tag: int = 0) -> None:
-    """Reduces vec over all ranks by log2 P exchanges of all of it, in place."""
+    """Allreduce in place by log2(size) pairwise exchanges of the whole vector.
+
+    Args:
+        t: This rank's transport.
+        vec: Contiguous vector (n,), overwritten with the result.
+        op: "sum", "mean" or "max".
+        tag: Message tag, which must match on all ranks.
+    """
     allreduce(t, vec, op, "recursive_doubling", tag=tag)
 
 
 def ring_allreduce(t: Transport, vec: Array, op: Reduction = "sum", tag: int = 0) -> None:
-    """Reduces vec over all ranks around a ring, in place."""
+    """Allreduce in place by a reduce-scatter and an allgather around a ring.
+
+    Args:
+        t: This rank's transport.
+        vec: Contiguous vector (n,), overwritten with the result.
+        op: "sum", "mean" or "max".
+        tag: Message tag, which must match on all ranks.
+    """
     allreduce(t, vec, op, "ring", tag=tag)
 
 
 def segmented_ring_allreduce(
     t: Transport, vec: Array, op: Reduction = "sum", segment_bytes: int = SEGMENT_BYTES, tag: int = 0
 ) -> None:
-    """Reduces vec over all ranks around a ring, in segments, in place."""
+    """Allreduce in place around a ring, pipelining each chunk in segments.
+
+    Args:
+        t: This rank's transport.
+        vec: Contiguous vector (n,), overwritten with the result.
+        op: "sum", "mean" or "max".
+        segment_bytes: Maximum message size of a pipelined algorithm.
+        tag: Message tag, which must match on all ranks.
+    """
     allreduce(t, vec, op, "segmented_ring", segment_bytes, tag)
 
 
 def chain_allreduce(
     t: Transport, vec: Array, op: Reduction = "sum", segment_bytes: int = SEGMENT_BYTES, tag: int = 0
 ) -> None:
-    """Reduces vec over all ranks down and up a pipelined chain, in place."""
+    """Allreduce in place by a pipelined reduce and broadcast along a chain of ranks.
+
+    Args:
+        t: This rank's transport.
+        vec: Contiguous vector (n,), overwritten with the result.
+        op: "sum", "mean" or "max".
+        segment_bytes: Maximum message size of a pipelined algorithm.
+        tag: Message tag, which must match on all ranks.
+    """
     allreduce(t, vec, op, "chain", segment_bytes, tag)
 
 
 def rabenseifner_allreduce(t: Transport, vec: Array, op: Reduction = "sum", tag: int = 0) -> None:
-    """Reduces vec over all ranks by recursive halving and doubling, in place."""
+    """Allreduce in place by recursive halving followed by recursive doubling.
+
+    Args:
+        t: This rank's transport.
+        vec: Contiguous vector (n,), overwritten with the result.
+        op: "sum", "mean" or "max".
+        tag: Message tag, which must match on all ranks.
+    """
     allreduce(t, vec, op, "rabenseifner", tag=tag)
 
 
 def hierarchical_allreduce(
     t: Transport, vec: Array, hosts: Hosts, op: Reduction = "sum", leaders: int | None = None, tag: int = 0
 ) -> None:
-    """Reduces vec over all ranks, first within each host, in place. `leaders` per host: the smallest host's size."""
+    """Allreduce in place, first within each host and then between hosts.
+
+    Args:
+        t: This rank's transport.
+        vec: Contiguous vector (n,), overwritten with the result.
+        hosts: The assignment of ranks to hosts.
+        op: "sum", "mean" or "max".
+        leaders: Ranks per host that communicate with other hosts. Defaults to the size of the smallest host.
+        tag: Message tag, which must match on all ranks.
+    """
     allreduce(t, vec, op, HierarchicalSchedule(hosts, leaders or hosts.leaders), tag=tag)
 
 
 def shared_allreduce(t: Transport, vec: Array, op: Reduction = "sum", tag: int = 0) -> None:
-    """Reduces vec over all ranks in memory that the ranks of a host share, and by messages between hosts, in place."""
+    """Allreduce in place, through shared memory within each host and by messages between hosts.
+
+    Args:
+        t: This rank's transport.
+        vec: Contiguous vector (n,), overwritten with the result.
+        op: "sum", "mean" or "max".
+        tag: Message tag, which must match on all ranks.
+    """
     allreduce(t, vec, op, "shared", tag=tag)
 
 
 def broadcast(t: Transport, vec: Array, root: int = 0, tag: int = 0) -> None:
-    """Copies root's vec (n,) to all ranks, in place."""
-    _check(vec)
+    """Copy the root's vector to all ranks, in place.
+
+    Args:
+        t: This rank's transport.
+        vec: Contiguous vector (n,), overwritten with the result.
+        root: The sending rank.
+        tag: Message tag, which must match on all ranks.
+
+    Raises:
+        CommError: If communication fails.
+    """
+    _check_vector(vec)
     schedule = tree_broadcast if vec.nbytes <= TREE_BYTES else chain_broadcast
-    _run(t, _rooted(t, schedule, root), vec, "sum", SEGMENT_BYTES, tag)
+    _run_schedule(t, _with_root(t, schedule, root), vec, "sum", SEGMENT_BYTES, tag)
 
 
 def reduce(t: Transport, vec: Array, op: Literal["sum", "max"] = "sum", root: int = 0, tag: int = 0) -> None:
-    """Reduces vec (n,) over all ranks, in place on root; on the others vec is overwritten."""
-    _check(vec)
+    """Reduce a vector across all ranks onto the root, in place.
+
+    Args:
+        t: This rank's transport.
+        vec: Contiguous vector (n,). On other ranks than the root, its contents are undefined afterwards.
+        op: "sum" or "max".
+        root: The rank that receives the result.
+        tag: Message tag, which must match on all ranks.
+
+    Raises:
+        CommError: If communication fails.
+    """
+    _check_vector(vec)
     schedule = tree_reduce if vec.nbytes <= TREE_BYTES else chain_reduce
-    _run(t, _rooted(t, schedule, root), vec, op, SEGMENT_BYTES, tag)
+    _run_schedule(t, _with_root(t, schedule, root), vec, op, SEGMENT_BYTES, tag)
 
 
 def reduce_scatter(
@@ -172,23 +277,56 @@ def reduce_scatter(
     bounds: tuple[int, ...] | None = None,
     tag: int = 0,
 ) -> Array:
-    """Reduces vec (n,) over all ranks; each gets its own chunk, a view of vec, whose other elements are overwritten.
+    """Reduce a vector across all ranks, leaving chunk r of the result on rank r.
 
-    Chunk r is vec[bounds[r]:bounds[r + 1]], by default `cuts(n, size)`.
+    Args:
+        t: This rank's transport.
+        vec: Contiguous vector (n,). Outside this rank's chunk, its contents are undefined afterwards.
+        op: "sum" or "max".
+        bounds: The size + 1 chunk boundaries. Defaults to equal chunks.
+        tag: Message tag, which must match on all ranks.
+
+    Returns:
+        This rank's chunk, as a view of `vec`.
+
+    Raises:
+        CommError: If communication fails.
     """
-    bounds = _bounds(t, vec, bounds)
-    _run(t, RingReduceScatter(bounds), vec, op, 1, tag)
+    bounds = _resolve_bounds(t, vec, bounds)
+    _run_schedule(t, RingReduceScatter(bounds), vec, op, 1, tag)
     return vec[bounds[t.rank] : bounds[t.rank + 1]]
 
 
 def allgather(t: Transport, vec: Array, bounds: tuple[int, ...] | None = None, tag: int = 0) -> None:
-    """Copies each rank's own chunk of vec (n,) to all ranks, in place; chunks are those of `reduce_scatter`."""
-    _run(t, RingAllgather(_bounds(t, vec, bounds)), vec, "sum", 1, tag)
+    """Copy chunk r of the vector from rank r to all ranks, in place.
+
+    Args:
+        t: This rank's transport.
+        vec: Contiguous vector (n,), overwritten with the result.
+        bounds: The size + 1 chunk boundaries. Defaults to equal chunks.
+        tag: Message tag, which must match on all ranks.
+
+    Raises:
+        CommError: If communication fails.
+    """
+    _run_schedule(t, RingAllgather(_resolve_bounds(t, vec, bounds)), vec, "sum", 1, tag)
 
 
 def allgatherv(t: Transport, part: Array, tag: int = 0) -> list[Array]:
-    """Returns the parts (n_r,) of all ranks, in rank order. Lengths may differ, dtypes may not."""
-    _check(part, written=False)
+    """Gather vectors of different lengths from all ranks.
+
+    Args:
+        t: This rank's transport.
+        part: This rank's vector. Its dtype must be the same on all ranks.
+        tag: Message tag, which must match on all ranks.
+
+    Returns:
+        The vectors of all ranks, in rank order.
+
+    Raises:
+        CommError: If communication fails.
+    """
+    _check_vector(part, written=False)
     counts = np.zeros(t.size, np.int64)
     counts[t.rank] = part.size
     allgather(t, counts, tag=tag)
@@ -200,55 +338,71 @@ def allgatherv(t: Transport, part: Array, tag: int = 0) -> list[Array]:
 
 
 def alltoallv(t: Transport, parts: Sequence[Array], counts: Sequence[int] | None = None, tag: int = 0) -> list[Array]:
-    """Sends parts[r] (n_r,) to each rank r, and returns what the ranks have sent this one, in rank order.
+    """Send a separate vector to each rank and receive one from each.
 
-    Lengths may differ and may be 0, dtypes may not. counts: the lengths of what comes, where they are known; otherwise
-    the ranks tell each other first. Some sends are left under way while others are received, so no rank waits for one
-    that waits for it.
+    Args:
+        t: This rank's transport.
+        parts: The vector for each rank. Lengths may differ or be 0, but the dtype must be the same.
+        counts: The length to expect from each rank. If None, the ranks exchange the lengths first.
+        tag: Message tag, which must match on all ranks.
+
+    Returns:
+        The received vectors, in rank order.
+
+    Raises:
+        CommError: If communication fails.
     """
     for part in parts:
-        _check(part, written=False)
+        _check_vector(part, written=False)
     if len(parts) != t.size or (counts is not None and len(counts) != t.size):
         raise InvalidValueError(f"there must be one part, and one count, for each of {t.size} ranks; got {len(parts)}")
     if counts is None:
         sizes = alltoallv(t, [np.array([part.size]) for part in parts], [1] * t.size, tag)
         counts = [int(size[0]) for size in sizes]
-    found = [np.empty(count, parts[0].dtype) for count in counts]
-    found[t.rank][...] = parts[t.rank]
+    received = [np.empty(count, parts[0].dtype) for count in counts]
+    received[t.rank][...] = parts[t.rank]
     pending: deque[Pending] = deque()
-    for far in range(1, t.size):
-        to, source = (t.rank + far) % t.size, (t.rank - far) % t.size
+    for shift in range(1, t.size):
+        to, source = (t.rank + shift) % t.size, (t.rank - shift) % t.size
         if parts[to].size:
             pending.append(t.isend(to, tag, parts[to]))
-        if found[source].size:
-            t.recv(source, tag, found[source])
-        while len(pending) > MAX_UNDERWAY:
+        if received[source].size:
+            t.recv(source, tag, received[source])
+        while len(pending) > MAX_IN_FLIGHT:
             pending.popleft().wait()
     for each in pending:
         each.wait()
-    return found
+    return received
 
 
 def barrier(t: Transport, tag: int = 0) -> None:
-    """Returns once every rank has called it."""
-    _run(t, dissemination_schedule, np.zeros(2, np.uint8), "sum", 1, tag)
+    """Block until every rank has called this function.
+
+    Args:
+        t: This rank's transport.
+        tag: Message tag, which must match on all ranks.
+
+    Raises:
+        CommError: If communication fails.
+    """
+    _run_schedule(t, dissemination_schedule, np.zeros(2, np.uint8), "sum", 1, tag)
 
 
-def _run(
+def _run_schedule(
     t: Transport, schedule: CollectiveSchedule, vec: Array, op: Literal["sum", "max"], segment_bytes: int, tag: int
 ) -> None:
     segment = max(1, segment_bytes // vec.itemsize)
-    execute(t, compiled(schedule, t.rank, t.size, vec.size, segment), vec, op, tag)
+    execute(t, compile_schedule(schedule, t.rank, t.size, vec.size, segment), vec, op, tag)
 
 
-def _rooted(t: Transport, schedule: CollectiveSchedule, root: int) -> CollectiveSchedule:
+def _with_root(t: Transport, schedule: CollectiveSchedule, root: int) -> CollectiveSchedule:
     if not 0 <= root < t.size:
         raise InvalidValueError(f"root must be a rank below {t.size}; got {root}")
     return Rooted(schedule, root) if root else schedule
 
 
-def _bounds(t: Transport, vec: Array, bounds: tuple[int, ...] | None) -> tuple[int, ...]:
-    _check(vec)
+def _resolve_bounds(t: Transport, vec: Array, bounds: tuple[int, ...] | None) -> tuple[int, ...]:
+    _check_vector(vec)
     if bounds is None:
         return cuts(vec.size, t.size)
     if len(bounds) != t.size + 1 or bounds[0] != 0 or bounds[-1] != vec.size or any(a > b for a, b in pairwise(bounds)):
@@ -256,8 +410,8 @@ def _bounds(t: Transport, vec: Array, bounds: tuple[int, ...] | None) -> tuple[i
     return bounds
 
 
-def _check(vec: Array, written: bool = True) -> None:
-    """Raise ValueError before anything is sent: later, the other ranks would wait for this one."""
+def _check_vector(vec: Array, written: bool = True) -> None:
+    """Raise ValueError if `vec` is unsuitable for a collective, before any message is sent."""
     if written and not vec.flags.writeable:
         raise InvalidValueError("a collective works in place; got a read-only array. Pass a copy.")
     if vec.ndim != 1 or not vec.flags.c_contiguous or vec.dtype.kind not in "fiu":

@@ -1,8 +1,8 @@
-"""How long an allreduce takes: closed formulas, and a simulation of its schedule, with which they must agree.
+"""The alpha-beta-gamma cost model of allreduce: closed formulas, and a simulation to check them against.
 
-The model (Hockney; Thakur, Rabenseifner, Gropp, 2005): a message of n bytes holds its sender's and its receiver's port
-for alpha + n beta seconds, and n gamma more at the receiver if it is to be reduced. A rank can send one
-message and receive another at the same time.
+A message of n bytes occupies its sender and its receiver for alpha + n beta seconds, and the receiver for another n
+gamma if it is reduced (Hockney; Thakur, Rabenseifner and Gropp 2005). A rank can send and receive at the same time. In
+the formulas, p is the number of ranks and all times are in seconds.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable
 from math import sqrt
 from typing import NamedTuple
 
-from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, planned
+from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, materialize_steps
 from sparkdl.comm.topology import Hosts
 
 __all__ = [
@@ -34,62 +34,69 @@ __all__ = [
 
 
 class LinkCost(NamedTuple):
-    """alpha: seconds per message. beta: seconds per byte moved. gamma: seconds per byte reduced."""
+    """A link's latency (alpha), seconds per byte transferred (beta) and seconds per byte reduced (gamma)."""
 
     alpha: float
     beta: float
     gamma: float
 
 
-COPY = 0.8  # of beta: a byte copied within shared memory
+COPY = 0.8  # measured cost of a shared-memory copy, relative to beta
 
 AllreduceCost = Callable[[int, float, LinkCost, float], float]
 """(size, bytes of the vector, link, bytes of a segment) -> seconds; `COSTS` has one for each name in `ALLREDUCE`."""
 
 
 def star_cost(p: int, n: float, link: LinkCost, segment: float = 0) -> float:
-    """2 (p - 1)(alpha + n beta) + (p - 1) n gamma."""
+    """Predict the time of a star allreduce: 2 (p - 1)(alpha + n beta) + (p - 1) n gamma."""
     return (p - 1) * (2 * (link.alpha + n * link.beta) + n * link.gamma)
 
 
 def tree_cost(p: int, n: float, link: LinkCost, segment: float = 0) -> float:
-    """2 ceil(log2 p)(alpha + n beta) + ceil(log2 p) n gamma."""
+    """Predict the time of a tree allreduce: 2 ceil(log2 p)(alpha + n beta) + ceil(log2 p) n gamma."""
     return (p - 1).bit_length() * (2 * (link.alpha + n * link.beta) + n * link.gamma)
 
 
 def recursive_doubling_cost(p: int, n: float, link: LinkCost, segment: float = 0) -> float:
-    """log2 q (alpha + n beta + n gamma), q the largest power of two within p, and what folding p to q takes."""
-    return (p.bit_length() - 1) * (link.alpha + n * (link.beta + link.gamma)) + _folding(p, n, link)
+    """Predict the time of recursive doubling: log2 q (alpha + n beta + n gamma).
+
+    q is the largest power of two <= p. If q < p, the extra ranks add one exchange.
+    """
+    return (p.bit_length() - 1) * (link.alpha + n * (link.beta + link.gamma)) + _extra_ranks_cost(p, n, link)
 
 
 def rabenseifner_cost(p: int, n: float, link: LinkCost, segment: float = 0) -> float:
-    """2 log2 q alpha + (q - 1) / q n (2 beta + gamma), q as above, and what folding p to q takes."""
+    """Predict the time of Rabenseifner's allreduce: 2 log2 q alpha + (q - 1) / q n (2 beta + gamma).
+
+    q is the largest power of two <= p. If q < p, the extra ranks add one exchange.
+    """
     rounds = p.bit_length() - 1
     core = 2 * rounds * link.alpha + (1 - 0.5**rounds) * n * (2 * link.beta + link.gamma)
-    return core + _folding(p, n, link)
+    return core + _extra_ranks_cost(p, n, link)
 
 
 def ring_cost(p: int, n: float, link: LinkCost, segment: float = 0) -> float:
-    """2 (p - 1) alpha + (p - 1) / p n (2 beta + gamma)."""
+    """Predict the time of a ring allreduce: 2 (p - 1) alpha + (p - 1) / p n (2 beta + gamma)."""
     return (p - 1) * (2 * link.alpha + n / p * (2 * link.beta + link.gamma))
 
 
 def segmented_ring_cost(p: int, n: float, link: LinkCost, segment: float) -> float:
-    """The ring's, with alpha once for each segment. (The model does not cover what overlaps within a rank.)"""
+    """Predict the time of a ring allreduce that pays the latency once per segment, ignoring overlap."""
     parts = max(2, -(-n // (p * segment)))
     return ring_cost(p, n, link._replace(alpha=parts * link.alpha))
 
 
 def chain_cost(p: int, n: float, link: LinkCost, segment: float) -> float:
-    """(p - 2 + s)(2 alpha + n / s (2 beta + gamma)) with s segments."""
+    """Predict the time of a chain allreduce: (p - 2 + s)(2 alpha + n / s (2 beta + gamma)) with s segments."""
     s = max(1, -(-n // segment))
     return (p - 2 + s) * (2 * link.alpha + n / s * (2 * link.beta + link.gamma)) if p > 1 else 0.0
 
 
 def hierarchical_cost(hosts: Hosts, n: float, within: LinkCost, between: LinkCost, leaders: int = 1) -> float:
-    """Sum and spread within the largest host, by tree or, with more leaders, by ring; Rabenseifner between the hosts.
+    """Predict the time of a hierarchical allreduce.
 
-    The leaders of a host share its link to the others.
+    The largest host uses a tree, or a ring if it has several leaders. Between hosts, Rabenseifner's algorithm runs over
+    one link per host.
     """
     k = max(map(len, hosts.members))
     inner = tree_cost(k, n, within) if leaders == 1 else ring_cost(k, n, within)
@@ -98,11 +105,11 @@ def hierarchical_cost(hosts: Hosts, n: float, within: LinkCost, between: LinkCos
 
 
 def shared_cost(arenas: Hosts, n: float, within: LinkCost, between: LinkCost, short: bool = False) -> float:
-    """3 alpha + n ((2 k - 1) / k c + (k - 1) / k gamma) among k ranks that share memory, c = 0.8 beta.
+    """Predict the time of a shared-memory allreduce.
 
-    (c was measured. A message's byte is copied twice within beta, but in less memory, most of which stays in the
-    caches.) Short vectors, which every rank adds up whole, take alpha + n (c + (k - 1) gamma). Between hosts the time
-    is that of Rabenseifner's algorithm, as in `hierarchical_cost`.
+    k ranks on a host take 3 alpha + n ((2 k - 1) / k c + (k - 1) / k gamma), with the measured copy cost c = 0.8 beta.
+    A message is copied twice within beta, but mostly in cache. Short vectors take alpha + n (c + (k - 1) gamma).
+    Between hosts, the time of Rabenseifner's algorithm is added.
     """
     k = max(map(len, arenas.members))
     if len(arenas.members) == 1 and short:
@@ -124,12 +131,12 @@ COSTS: dict[str, AllreduceCost] = {
 
 
 def best_segment(p: int, n: float, link: LinkCost, least: float = 4096) -> float:
-    """Bytes of a segment at which `chain_cost` is lowest: s = sqrt((p - 2) n (2 beta + gamma) / (2 alpha))."""
+    """Return the segment size in bytes, at least `least`, that minimizes `chain_cost`."""
     s = sqrt((p - 2) * n * (2 * link.beta + link.gamma) / (2 * link.alpha)) if p > 2 else 1.0
     return max(least, n / max(1.0, s))
 
 
-def _folding(p: int, n: float, link: LinkCost) -> float:
+def _extra_ranks_cost(p: int, n: float, link: LinkCost) -> float:
     return 0.0 if p & (p - 1) == 0 else 2 * (link.alpha + n * link.beta) + n * link.gamma
 
 
@@ -141,12 +148,14 @@ def schedule_seconds(
     itemsize: int,
     link: Callable[[int, int], LinkCost],
 ) -> float:
-    """Simulates a schedule, message by message: seconds until the last rank is done. link(a, b) joins two ranks."""
-    return _Simulation([planned(schedule, rank, size, count, segment) for rank in range(size)], itemsize, link).run()
+    """Simulate a schedule message by message and return its duration. `link(a, b)` gives each link's cost."""
+    return _Simulation(
+        [materialize_steps(schedule, rank, size, count, segment) for rank in range(size)], itemsize, link
+    ).run()
 
 
 class _Rank:
-    """One rank: its step, the sends and receives done within it, and when each port is free."""
+    """One simulated rank's progress through its schedule, and when it can next send and receive."""
 
     def __init__(self, steps: tuple[ScheduleStep, ...]) -> None:
         self.steps = steps
@@ -157,8 +166,8 @@ class _Rank:
     def current(self) -> ScheduleStep:
         return self.steps[self.step] if self.step < len(self.steps) else ScheduleStep()
 
-    def settle(self) -> bool:
-        """Begin the next step if this one is over; returns whether it was."""
+    def advance(self) -> bool:
+        """Advance to the next step and return True if the current step is complete."""
         if (self.sent, self.received) != (len(self.current.sends), len(self.current.recvs)) or not any(self.current):
             return False
         self.step, self.sent, self.received = self.step + 1, 0, 0
@@ -181,7 +190,7 @@ class _Simulation:
             if peer is None:
                 continue
             for moved in (rank, peer):
-                self.ranks[moved].settle()
+                self.ranks[moved].advance()
                 # These ranks may now be able to receive.
                 ready.append(moved)
                 ready.extend(send.peer for send in self.ranks[moved].current.sends)
@@ -189,7 +198,7 @@ class _Simulation:
         return max(r.in_free for r in self.ranks)
 
     def _receive(self, rank: int) -> int | None:
-        """Deliver the next message to `rank`, if its sender has got to it; returns the sender."""
+        """Deliver the next message to `rank` and return its sender, or None if no message is ready."""
         own = self.ranks[rank]
         if own.received == len(own.current.recvs):
             return None

@@ -1,4 +1,4 @@
-"""Carries out schedules over a transport, with as little Python and as few waits per message as possible."""
+"""Execution of collective schedules over a transport, as cached instruction lists with few waits."""
 
 from __future__ import annotations
 
@@ -11,30 +11,31 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm.schedules.base import CollectiveSchedule, Recv, ScheduleStep, Send, planned
+from sparkdl.comm.schedules.base import CollectiveSchedule, Recv, ScheduleStep, Send, materialize_steps
 from sparkdl.comm.transport.base import CommError, Op, Pending, Transport
+from sparkdl.versions import add_note
 
-__all__ = ["MAX_UNDERWAY", "REDUCERS", "Instruction", "OpCode", "Program", "compiled", "execute"]
+__all__ = ["MAX_IN_FLIGHT", "REDUCERS", "Instruction", "OpCode", "Program", "compile_schedule", "execute"]
 
 REDUCERS = {"sum": np.add, "max": np.maximum}
-MAX_UNDERWAY = 8  # sends left unfinished behind a step; enough to keep a link full, and it bounds what is queued
-SCRATCH_BYTES = 1 << 22  # kept for the next call; longer scratch is returned
+MAX_IN_FLIGHT = 8  # enough outstanding sends to keep a link busy, while bounding the queue
+SCRATCH_BYTES = 1 << 22  # scratch buffers up to this size are reused
 
 
 class OpCode(Enum):
-    """The kinds of instructions."""
+    """The operations that a compiled collective schedule consists of."""
 
     SEND = "send"
     COPY = "copy"
     REDUCE = "reduce"
     STAGE = "stage"  # receive into scratch
     MERGE_HIGHER = "merge higher"  # reduce scratch into the vector as the second operand: it came from a higher rank
-    MERGE_LOWER = "merge lower"  # as the first
+    MERGE_LOWER = "merge lower"  # reduce scratch as the first operand: it came from a lower rank
     WAIT = "wait"  # until an earlier send is complete
 
 
 class Instruction(NamedTuple):
-    """Elements [start, stop) and the peer they concern; `extra` is an offset in scratch, or the number of a send."""
+    """One operation on elements [start, stop) with a peer. `extra` is a scratch offset or a send's index."""
 
     act: OpCode
     peer: int
@@ -44,38 +45,38 @@ class Instruction(NamedTuple):
 
 
 class Program(NamedTuple):
-    """The instructions of one rank, and how many elements of scratch they need."""
+    """One rank's compiled schedule: its instructions and the number of scratch elements that they need."""
 
     instructions: tuple[Instruction, ...]
     scratch: int
 
 
 @lru_cache(maxsize=128)
-def compiled(schedule: CollectiveSchedule, rank: int, size: int, count: int, segment: int) -> Program:
-    """The program of one rank.
+def compile_schedule(schedule: CollectiveSchedule, rank: int, size: int, count: int, segment: int) -> Program:
+    """Translate one rank's schedule into instructions.
 
-    It waits for a send only before its slice is overwritten, where too many are under way, and at the end. So a slow
-    neighbour delays a rank only where the rank needs that neighbour's data.
+    A send is awaited only before its slice is overwritten, when too many sends are outstanding, or at the end. A slow
+    peer therefore delays a rank only when the rank needs its data.
     """
-    code = tuple(_Compiler().run(planned(schedule, rank, size, count, segment), rank))
+    code = tuple(_Compiler().run(materialize_steps(schedule, rank, size, count, segment), rank))
     return Program(code, max((i.extra + i.stop - i.start for i in code if i.act is OpCode.STAGE), default=0))
 
 
 class _Compiler:
     def __init__(self) -> None:
         self.sends = 0
-        self.underway: dict[int, Send] = {}
+        self.in_flight: dict[int, Send] = {}
 
     def run(self, steps: tuple[ScheduleStep, ...], rank: int) -> Iterator[Instruction]:
         for step in steps:
-            for number in list(self.underway)[: max(0, len(self.underway) - MAX_UNDERWAY)]:
+            for number in list(self.in_flight)[: max(0, len(self.in_flight) - MAX_IN_FLIGHT)]:
                 yield self._wait(number)
             for send in step.sends:
-                self.underway[self.sends] = send
+                self.in_flight[self.sends] = send
                 self.sends += 1
                 yield Instruction(OpCode.SEND, *send, 0)
             yield from self._receive(step, rank)
-        for number in list(self.underway):
+        for number in list(self.in_flight):
             yield self._wait(number)
 
     def _receive(self, step: ScheduleStep, rank: int) -> Iterator[Instruction]:
@@ -86,20 +87,20 @@ class _Compiler:
                 merges.append((recv, at))
                 at += recv.stop - recv.start
             else:
-                yield from self._free(recv)
+                yield from self._wait_for_overlapping(recv)
                 yield Instruction(OpCode.COPY if recv.how == "copy" else OpCode.REDUCE, *recv[:3], 0)
         for recv, at in merges:
-            yield from self._free(recv)
+            yield from self._wait_for_overlapping(recv)
             yield Instruction(OpCode.MERGE_LOWER if recv.peer < rank else OpCode.MERGE_HIGHER, *recv[:3], at)
 
-    def _free(self, recv: Recv) -> Iterator[Instruction]:
-        """Wait for the sends out of what `recv` is about to overwrite."""
-        for number, send in list(self.underway.items()):
+    def _wait_for_overlapping(self, recv: Recv) -> Iterator[Instruction]:
+        """Emit waits for outstanding sends whose data `recv` would overwrite."""
+        for number, send in list(self.in_flight.items()):
             if send.start < recv.stop and recv.start < send.stop:
                 yield self._wait(number)
 
     def _wait(self, number: int) -> Instruction:
-        return Instruction(OpCode.WAIT, *self.underway.pop(number), number)
+        return Instruction(OpCode.WAIT, *self.in_flight.pop(number), number)
 
 
 class _Scratch(threading.local):
@@ -121,7 +122,7 @@ _scratch = _Scratch()
 
 
 def execute(t: Transport, program: Program, vec: Array, op: Op = "sum", tag: int = 0) -> None:
-    """Runs `program`, compiled for this rank and for vec (count,), in place. A CommError gets a note on what failed."""
+    """Run this rank's compiled schedule on `vec`, in place. Add the failed operation to any CommError."""
     sends: list[Pending] = []
     scratch = _scratch.take(program.scratch, vec.dtype)
     try:
@@ -141,5 +142,5 @@ def execute(t: Transport, program: Program, vec: Array, op: Op = "sum", tag: int
                 first, second = (own, other) if act is OpCode.MERGE_HIGHER else (other, own)
                 REDUCERS[op](first, second, out=own)
     except CommError as error:
-        error.add_note(f"rank {t.rank}: to {act.value} elements {a} to {b} of {vec.size}, with rank {peer}, failed")
+        add_note(error, f"rank {t.rank}: failed to {act.value} elements {a} to {b} of {vec.size}, with rank {peer}")
         raise

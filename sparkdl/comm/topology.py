@@ -1,4 +1,4 @@
-"""Which ranks share a host, and which of them communicate with other hosts."""
+"""The assignment of ranks to hosts."""
 
 from __future__ import annotations
 
@@ -11,19 +11,30 @@ __all__ = ["Hosts"]
 
 @dataclass(frozen=True)
 class Hosts:
-    """Ranks by host: `groups[r]` is the host of rank r, any hashable name; ranks of a host need not be neighbours."""
+    """The assignment of ranks to hosts. A host's ranks need not be consecutive.
+
+    Attributes:
+        groups: A host identifier for each rank.
+    """
 
     groups: tuple[Hashable, ...]
 
     @classmethod
     def of(cls, groups: Sequence[Hashable]) -> Hosts:
-        """From the host names in rank order; hosts are numbered in order of appearance, so that equal layouts match."""
+        """Build a host layout from host names.
+
+        Args:
+            groups: The host name of each rank.
+
+        Returns:
+            A layout with hosts numbered in order of appearance, so that equivalent layouts compare equal.
+        """
         numbers: dict[Hashable, int] = {}
         return cls(tuple(numbers.setdefault(g, len(numbers)) for g in groups))
 
     @cached_property
     def members(self) -> tuple[tuple[int, ...], ...]:
-        """The ranks of each host, ascending; hosts in the order of their lowest rank."""
+        """The sorted ranks of each host, with hosts ordered by their lowest rank."""
         hosts: dict[Hashable, list[int]] = {}
         for rank, group in enumerate(self.groups):
             hosts.setdefault(group, []).append(rank)
@@ -31,14 +42,21 @@ class Hosts:
 
     @property
     def leaders(self) -> int:
-        """How many ranks of each host can communicate with other hosts: as many as the smallest host has."""
+        """The maximum number of leaders per host in a hierarchical allreduce: the size of the smallest host."""
         return min(map(len, self.members), default=0)
 
     @property
     def nested(self) -> bool:
-        """Whether there are several hosts and one of them has several ranks; else a hierarchy is pointless."""
+        """True if there are several hosts and at least one of them has several ranks."""
         return 1 < len(self.members) < len(self.groups)
 
     def host_of(self, rank: int) -> tuple[int, ...]:
-        """The ranks that share the host of `rank`."""
+        """Find the ranks on the same host as a given rank.
+
+        Args:
+            rank: Any rank.
+
+        Returns:
+            The sorted ranks of that host, including `rank`.
+        """
         return next(ranks for ranks in self.members if rank in ranks)

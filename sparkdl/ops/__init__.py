@@ -1,4 +1,4 @@
-"""Kernels: functions over arrays, without classes that hold them and without state."""
+"""Stateless numerical operations on NumPy arrays: the forward and backward computations of the layers."""
 
 from sparkdl.ops import (
     activation,

@@ -1,6 +1,6 @@
-"""Element-wise activations and their gradients; x, y, dy, dx share one shape and dtype.
+"""Elementwise activation functions and their gradients. x, y, dy and dx share one shape and dtype.
 
-A gradient takes the forward *output* y, so that a layer need not keep its input, wherever y tells enough.
+Where possible, a gradient is computed from the forward output y, so that the layer need not keep its input.
 """
 
 from __future__ import annotations
@@ -38,31 +38,31 @@ __all__ = [
 
 @dispatch_to("sparkdl.ops.fast.activation")
 def relu(x: Array, out: Array | None = None) -> Array:
-    """y = max(x, 0), in `out` if there is one, which may be x itself; NaN stays NaN."""
+    """Compute y = max(x, 0), propagating NaN. `out` may be x itself."""
     return np.maximum(x, 0, out=out)
 
 
 @dispatch_to("sparkdl.ops.fast.activation")
 def relu_grad(y: Array, dy: Array) -> Array:
-    """dx = dy where y > 0, else 0: at the kink the derivative is taken as 0."""
+    """Compute the gradient dx = dy where y > 0, else 0: at the kink the derivative is taken as 0."""
     return dy * (y > 0)
 
 
 def tanh(x: Array) -> Array:
-    """y = tanh x."""
+    """Compute y = tanh x."""
     return np.tanh(x)
 
 
 @dispatch_to("sparkdl.ops.fast.activation")
 def tanh_grad(y: Array, dy: Array) -> Array:
-    """dx = dy (1 - y^2)."""
+    """Compute the gradient dx = dy (1 - y^2)."""
     dx: Array = dy * (1 - y * y)
     return dx
 
 
 @dispatch_to("sparkdl.ops.fast.activation")
 def sigmoid(x: Array) -> Array:
-    """y = 1 / (1 + e^-x), from e^-|x|: never overflows, and keeps its relative precision down to the smallest y."""
+    """Compute y = 1 / (1 + e^-x) without overflow, and with full relative precision for small y."""
     e = np.exp(-np.abs(x))
     y: Array = np.where(x < 0, e, 1) / (1 + e)
     return y
@@ -70,104 +70,104 @@ def sigmoid(x: Array) -> Array:
 
 @dispatch_to("sparkdl.ops.fast.activation")
 def sigmoid_grad(y: Array, dy: Array) -> Array:
-    """dx = dy y (1 - y)."""
+    """Compute the gradient dx = dy y (1 - y)."""
     dx: Array = dy * y * (1 - y)
     return dx
 
 
 @dispatch_to("sparkdl.ops.fast.activation")
 def log1pexp(x: Array) -> Array:
-    """y = log(1 + e^x) = max(x, 0) + log(1 + e^-|x|), the softplus; its derivative is the sigmoid."""
+    """Compute the softplus y = log(1 + e^x), in the stable form max(x, 0) + log(1 + e^-|x|)."""
     return np.maximum(x, 0) + np.log1p(np.exp(-np.abs(x)))
 
 
 def softplus_grad(y: Array, dy: Array) -> Array:
-    """dx = dy (1 - e^-y), the sigmoid of x where y = log(1 + e^x)."""
+    """Compute the gradient dx = dy (1 - e^-y), the sigmoid of x where y = log(1 + e^x)."""
     dx: Array = dy * -np.expm1(-y)
     return dx
 
 
 @dispatch_to("sparkdl.ops.fast.activation")
 def leaky_relu(x: Array, slope: float) -> Array:
-    """y = x where x > 0, else slope x."""
+    """Compute y = x where x > 0, else slope x."""
     y: Array = np.where(x > 0, x, slope * x)
     return y
 
 
 @dispatch_to("sparkdl.ops.fast.activation")
 def leaky_relu_grad(y: Array, dy: Array, slope: float) -> Array:
-    """dx = dy where y > 0, else slope dy; slope >= 0, so that y has the sign of x."""
+    """Compute the gradient dx = dy where y > 0, else slope dy; slope >= 0, so that y has the sign of x."""
     dx: Array = np.where(y > 0, dy, slope * dy)
     return dx
 
 
 @dispatch_to("sparkdl.ops.fast.activation")
 def elu(x: Array, alpha: float) -> Array:
-    """y = x where x > 0, else alpha (e^x - 1)."""
+    """Compute y = x where x > 0, else alpha (e^x - 1)."""
     y: Array = np.where(x > 0, x, alpha * np.expm1(np.minimum(x, 0)))
     return y
 
 
 @dispatch_to("sparkdl.ops.fast.activation")
 def elu_grad(y: Array, dy: Array, alpha: float) -> Array:
-    """dx = dy where y > 0, else dy (y + alpha)."""
+    """Compute the gradient dx = dy where y > 0, else dy (y + alpha)."""
     dx: Array = np.where(y > 0, dy, dy * (y + alpha))
     return dx
 
 
 @dispatch_to("sparkdl.ops.fast.activation")
 def silu(x: Array) -> tuple[Array, Array]:
-    """y = x s, and s = 1 / (1 + e^-x)."""
+    """Return y = x s and the sigmoid s = 1 / (1 + e^-x), which the gradient reuses."""
     s = sigmoid(x)
     return x * s, s
 
 
 @dispatch_to("sparkdl.ops.fast.activation")
 def silu_grad(x: Array, s: Array, dy: Array) -> Array:
-    """dx = dy s (1 + x (1 - s))."""
+    """Compute the gradient dx = dy s (1 + x (1 - s))."""
     dx: Array = dy * (s * (1 + x * (1 - s)))
     return dx
 
 
 def log_sigmoid(x: Array) -> Array:
-    """y = log(1 / (1 + e^-x)) = -log(1 + e^-x)."""
+    """Compute y = log(1 / (1 + e^-x)) = -log(1 + e^-x)."""
     return -log1pexp(-x)
 
 
 def log_sigmoid_grad(y: Array, dy: Array) -> Array:
-    """dx = dy (1 - e^y)."""
+    """Compute the gradient dx = dy (1 - e^y)."""
     dx: Array = dy * -np.expm1(y)
     return dx
 
 
 def log(x: Array) -> Array:
-    """y = log x; -inf at 0, NaN below."""
+    """Compute y = log x; -inf at 0, NaN below."""
     return np.log(x)
 
 
 def log_grad(x: Array, dy: Array) -> Array:
-    """dx = dy / x."""
+    """Compute the gradient dx = dy / x."""
     dx: Array = dy / x
     return dx
 
 
 def arctan(x: Array) -> Array:
-    """y = arctan x."""
+    """Compute y = arctan x."""
     return np.arctan(x)
 
 
 def arctan_grad(x: Array, dy: Array) -> Array:
-    """dx = dy / (1 + x^2)."""
+    """Compute the gradient dx = dy / (1 + x^2)."""
     dx: Array = dy / (1 + x * x)
     return dx
 
 
 def arctanh(x: Array) -> Array:
-    """y = arctanh x = log((1 + x) / (1 - x)) / 2; infinite at -1 and 1, NaN beyond."""
+    """Compute y = arctanh x = log((1 + x) / (1 - x)) / 2; infinite at -1 and 1, NaN beyond."""
     return np.arctanh(x)
 
 
 def arctanh_grad(x: Array, dy: Array) -> Array:
-    """dx = dy / (1 - x^2), as (1 - x)(1 + x), which keeps its precision near -1 and 1."""
+    """Compute the gradient dx = dy / ((1 - x)(1 + x)), a form that stays precise near -1 and 1."""
     dx: Array = dy / ((1 - x) * (1 + x))
     return dx

@@ -1,6 +1,6 @@
-"""Pooling to a given size: window i of `out` over `size` positions is floor(i size / out) to ceil((i + 1) size / out).
+"""Adaptive pooling of x (N, H, W, C) to a fixed output size (N, *out, C).
 
-Neighbouring windows overlap by one position where the sizes do not divide. x (N, H, W, C), y (N, *out, C).
+Window i spans floor(i size / out) to ceil((i + 1) size / out), so adjacent windows can overlap by one position.
 """
 
 from __future__ import annotations
@@ -16,47 +16,49 @@ __all__ = ["adaptive_avg", "adaptive_avg_grad", "adaptive_max", "adaptive_max_gr
 
 
 def bounds(size: int, out: int) -> tuple[Array, Array]:
-    """Where the windows start, and where they stop: (out,) each."""
+    """Return the start and stop indices, each (out,), of the adaptive pooling windows along one axis."""
     at = np.arange(out + 1) * size
     return at[:-1] // out, -(-at[1:] // out)
 
 
 def adaptive_avg(x: Array, out: Pair) -> Array:
-    """y: the mean of each window, as a linear map along each axis."""
-    return resample_separable(x, _shares(x.shape[1], out[0], x), _shares(x.shape[2], out[1], x))
+    """Average-pool x (N, H, W, C) to (N, *out, C)."""
+    return resample_separable(x, _averaging_matrix(x.shape[1], out[0], x), _averaging_matrix(x.shape[2], out[1], x))
 
 
 def adaptive_avg_grad(dy: Array, size: Pair) -> Array:
-    """dy (N, *out, C), size = (H, W) -> dx."""
-    return resample_separable(dy, _shares(size[0], dy.shape[1], dy).T, _shares(size[1], dy.shape[2], dy).T)
+    """Compute the input gradient (N, *size, C) of adaptive average pooling from dy (N, *out, C)."""
+    return resample_separable(
+        dy, _averaging_matrix(size[0], dy.shape[1], dy).T, _averaging_matrix(size[1], dy.shape[2], dy).T
+    )
 
 
 def adaptive_max(x: Array, out: Pair) -> tuple[Array, Array]:
-    """y: the largest of each window, and what `max_pool` tells of its place.
+    """Max-pool x (N, H, W, C) to (N, *out, C). Return the maxima and their argmax indices.
 
-    Shorter windows repeat their last position, until all are equally long and lie side by side.
+    Short windows are extended by repeating their last position, which reduces this to ordinary max pooling.
     """
-    rows, cols = (_side_by_side(n, o) for n, o in zip(x.shape[1:3], out, strict=True))
+    rows, cols = (_window_positions(n, o) for n, o in zip(x.shape[1:3], out, strict=True))
     return max_pool(x.take(rows.ravel(), axis=1).take(cols.ravel(), axis=2), _window(rows, cols))
 
 
 def adaptive_max_grad(dy: Array, at: Array, size: Pair) -> Array:
-    """dy, at (N, *out, C), size = (H, W) -> dx."""
-    rows, cols = (_side_by_side(n, o) for n, o in zip(size, dy.shape[1:3], strict=True))
+    """Compute the input gradient (N, *size, C) of adaptive max pooling from dy and the argmax indices."""
+    rows, cols = (_window_positions(n, o) for n, o in zip(size, dy.shape[1:3], strict=True))
     dx = max_pool_grad(dy, at, (rows.size, cols.size), _window(rows, cols))
-    return _back(_back(dx, 1, rows, size[0]), 2, cols, size[1])
+    return _scatter_add(_scatter_add(dx, 1, rows, size[0]), 2, cols, size[1])
 
 
-def _shares(size: int, out: int, like: Array) -> Array:
-    """A (out, size): 1 / length within each window."""
+def _averaging_matrix(size: int, out: int, like: Array) -> Array:
+    """Build the (out, size) matrix that averages each window, in the dtype of `like`."""
     (start, stop), at = bounds(size, out), np.arange(size)
     inside = (at >= start[:, None]) & (at < stop[:, None])
-    shares: Array = inside / inside.sum(axis=1, keepdims=True)
-    return shares.astype(like.dtype)
+    weights: Array = inside / inside.sum(axis=1, keepdims=True)
+    return weights.astype(like.dtype)
 
 
-def _side_by_side(size: int, out: int) -> Array:
-    """The positions of each window (out, K), K the longest one's length."""
+def _window_positions(size: int, out: int) -> Array:
+    """Return each window's input positions (out, K), padded to the length K of the longest window."""
     start, stop = bounds(size, out)
     positions: Array = np.minimum(start[:, None] + np.arange((stop - start).max()), stop[:, None] - 1)
     return positions
@@ -67,13 +69,13 @@ def _window(rows: Array, cols: Array) -> Window:
     return Window(kernel, kernel)
 
 
-def _back(d: Array, axis: int, positions: Array, size: int) -> Array:
-    """Add up what each of `size` positions got in the windows where it lies."""
+def _scatter_add(d: Array, axis: int, positions: Array, size: int) -> Array:
+    """Scatter-add per-window gradients back to the `size` input positions along `axis`."""
     if positions.size == size:
         return d
     d = np.moveaxis(d, axis, 0)
     total, k = np.zeros((size, *d.shape[1:]), d.dtype), positions.shape[1]
-    for i, window in enumerate(positions):  # within one, only its last position may repeat, and repeats get nothing
+    for i, window in enumerate(positions):  # the padding repeats of a window have zero gradient
         length = window[-1] - window[0] + 1
         total[window[0] : window[0] + length] += d[i * k : i * k + length]
     return np.moveaxis(total, 0, axis)

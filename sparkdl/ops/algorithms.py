@@ -1,14 +1,12 @@
-"""The algorithms of convolution, and which one a layer takes.
+"""Selection of the convolution algorithm for a layer.
 
-All are exact up to rounding and interchangeable, each forward and in both gradients: `im2row` (any convolution),
-`direct` (without groups), `fft` (any), `winograd2` and `winograd4` (3x3 at stride 1).
+All algorithms agree up to rounding: `im2row` and `fft` (general), `direct` (no groups), and `winograd2` and `winograd4`
+(3x3 at stride 1).
 
-The choice by default is a rule: a function of the shapes, and of whether kernels are compiled, so that the same
-configuration gives the same bits in every run, on every rank and after a resumed checkpoint, where all have them or
-none. A clock promises none of that; so "tuned", which times the candidates once a shape, forward and backward together,
-and remembers the fastest in the process, is chosen on request only: for a layer (`Conv2D(algorithm=...)`), or for all
-that leave it open by the environment variable SPARKDL_CONV or `preferring`. With `strict`, or SPARKDL_CONV_STRICT=1,
-algorithms that round more coarsely than the definition are not taken unasked: F(4x4, 3x3), and the Fourier transform.
+The default, "rule", is a cost heuristic that depends only on the shapes, the CPU type and whether kernels are compiled,
+so runs are bitwise reproducible. "tuned" benchmarks the candidates once per shape and process, and is not reproducible.
+Choose per layer with `Conv2D(algorithm=...)`, or globally with SPARKDL_CONV or
+`default_algorithm`. SPARKDL_CONV_STRICT=1 excludes the less accurate `winograd4` and `fft` from automatic selection.
 """
 
 from __future__ import annotations
@@ -24,6 +22,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._text import suggest
 from sparkdl._typing import Array, Shape
 from sparkdl.compiled import enabled
 from sparkdl.compiled.tiles import wide
@@ -36,27 +35,27 @@ __all__ = [
     "ALGORITHM_CHOICES",
     "Algorithm",
     "Problem",
-    "by_rule",
     "choose",
+    "choose_by_heuristic",
     "choose_name",
-    "preferring",
+    "default_algorithm",
     "tune",
 ]
 
-REPEATS = 5  # timings of a candidate; one that takes HOPELESS times the best median after the first is dropped
-HOPELESS = 2.0
-LARGE_KERNEL = 100  # taps from which on the Fourier transform pays
-LEAST_CHANNELS = 16  # below, transforms cost more than they save
-MOST_WEIGHTS = 160_000  # of filters that stay in the second-level cache while compiled `direct` runs
-LANES = 16  # filters are as good as so many, or a multiple, to compiled `direct`
-MOVED = {2: 24, 4: 50}  # multiply-adds that an element costs which passes through Winograd's transforms, compiled
-MOVED_NARROW = {2: 19, 4: 29}  # the same on processors without AVX-512, where multiply-adds take longer
-MOVED_BY_NUMPY = 60
-GATHERED, GATHERED_BY_NUMPY = 16.0, 4.0  # the same of an element of a window that is gathered
+REPEATS = 5  # timings per candidate; only one if it is SLOW_FACTOR times slower than the best so far
+SLOW_FACTOR = 2.0
+LARGE_KERNEL = 100  # FFT is faster from this many filter taps
+MIN_WINOGRAD_CHANNELS = 16  # with fewer channels, Winograd's transforms cost more than they save
+MAX_DIRECT_WEIGHTS = 160_000  # the filters must fit the L2 cache for the compiled `direct` kernel
+LANES = 16  # the compiled `direct` kernel rounds the filter count up to a multiple of this
+TRANSFORM_COST = {2: 24, 4: 50}  # cost of Winograd-transforming one element, in multiply-adds, by tile size
+TRANSFORM_COST_AVX2 = {2: 19, 4: 29}  # without AVX-512, multiply-adds are relatively more expensive
+TRANSFORM_COST_NUMPY = 60
+GATHER_COST, GATHER_COST_NUMPY = 16.0, 4.0  # cost of gathering one element for im2row, in multiply-adds
 
 
 class Problem(NamedTuple):
-    """What a choice depends on: x (N, H, W, C) in `dtype`, the filters, the window and the groups."""
+    """A convolution to choose an algorithm for: input shape (N, H, W, C), filter count, window, groups, dtype."""
 
     x: Shape
     filters: int
@@ -66,14 +65,15 @@ class Problem(NamedTuple):
 
     @property
     def pixels(self) -> int:
-        """Outputs of one filter."""
+        """The number of output pixels, N * OH * OW."""
         return self.x[0] * math.prod(self.win.out_size((self.x[1], self.x[2])))
 
 
 class Algorithm(NamedTuple):
-    """One way to convolve: forward(x, W, win, groups, b), grad_weights(x, dy, win, groups), grad_data(...).
+    """The forward and gradient functions of one convolution algorithm.
 
-    `coarse` if its rounding errors exceed those of the definition.
+    `applies(window, groups)` checks whether a convolution is supported. `coarse` marks algorithms with larger rounding
+    errors than direct summation.
     """
 
     applies: Callable[[Window, int], bool]
@@ -112,12 +112,20 @@ _strict = os.environ.get("SPARKDL_CONV_STRICT", "0") == "1"
 
 
 @contextmanager
-def preferring(algorithm: str = "rule", strict: bool = False) -> Iterator[None]:
-    """Inside, in all threads, what layers with algorithm="auto" take: "rule", "tuned", or one where it applies."""
+def default_algorithm(algorithm: str = "rule", strict: bool = False) -> Iterator[None]:
+    """Set the default convolution algorithm inside a `with` block, for all threads.
+
+    Args:
+        algorithm: "rule", "tuned" or an algorithm's name. Layers that the algorithm does not support use "rule".
+        strict: Exclude the less accurate algorithms from automatic selection.
+
+    Raises:
+        ValueError: If the algorithm is unknown.
+    """
     global _preferred, _strict
     if algorithm not in ALGORITHM_CHOICES[1:]:
         raise InvalidValueError(
-            f"There is no algorithm {algorithm!r} for convolution; there are {', '.join(ALGORITHM_CHOICES[1:])}."
+            f"Unknown convolution algorithm {algorithm!r}. {suggest(algorithm, ALGORITHM_CHOICES[1:])}"
         )
     before = _preferred, _strict
     _preferred, _strict = algorithm, strict
@@ -128,66 +136,73 @@ def preferring(algorithm: str = "rule", strict: bool = False) -> Iterator[None]:
 
 
 def choose(wish: str, problem: Problem) -> Algorithm:
-    """The algorithm for a problem. Raises ValueError where a layer's wish, unless "auto", does not apply to it."""
+    """Select the convolution algorithm. `wish` is "auto", "rule", "tuned" or an algorithm's name.
+
+    Raises:
+        ValueError: If the named algorithm does not support this convolution.
+    """
     return ALGORITHMS[choose_name(wish, problem)]
 
 
 def choose_name(wish: str, problem: Problem) -> str:
-    """The name of the algorithm that `choose` gives."""
+    """Return the name of the convolution algorithm that `choose` selects."""
     name = _preferred if wish == "auto" else wish
     if name == "tuned":
         name = tune(problem, _strict, enabled(problem.dtype))
-    elif name == "rule":
-        name = by_rule(problem, _strict)
+    elif name in ("rule", "auto"):
+        name = choose_by_heuristic(problem, _strict)
+    elif name not in ALGORITHMS:
+        source = " in SPARKDL_CONV" if wish == "auto" else ""
+        raise InvalidValueError(f"Unknown convolution algorithm {name!r}{source}. {suggest(name, ALGORITHM_CHOICES)}")
     if not ALGORITHMS[name].applies(problem.win, problem.groups):
         if wish != "auto":
             raise InvalidValueError(
-                f"The algorithm {wish!r} does not apply to groups={problem.groups} and {problem.win}; leave the choice "
-                f'to algorithm="auto"?'
+                f"The algorithm {wish!r} does not apply to groups={problem.groups} and {problem.win}. "
+                'Use algorithm="auto".'
             )
-        name = by_rule(problem, _strict)
+        name = choose_by_heuristic(problem, _strict)
     return name
 
 
-def by_rule(problem: Problem, strict: bool = False) -> str:
-    """The algorithm that an estimate of the work, fitted to measurements, favours, with compiled kernels or without."""
-    return _ruled(problem, strict, enabled(problem.dtype))
+def choose_by_heuristic(problem: Problem, strict: bool = False) -> str:
+    """Return the name of the convolution algorithm with the lowest estimated cost."""
+    return _choose_by_cost(problem, strict, enabled(problem.dtype))
 
 
 @functools.lru_cache(maxsize=1024)
-def _ruled(problem: Problem, strict: bool, compiled: bool) -> str:
+def _choose_by_cost(problem: Problem, strict: bool, compiled: bool) -> str:
     win, c, f = problem.win, problem.x[3], problem.filters
     taps = math.prod(win.kernel)
     if not strict and taps >= LARGE_KERNEL and problem.groups == 1 and min(c, f) >= 4 and fft.applies(win, 1):
         return "fft"
-    work = {"im2row": taps * c * (f + (GATHERED if compiled else GATHERED_BY_NUMPY))}
-    if compiled and _stays_in_registers(problem):
+    work = {"im2row": taps * c * (f + (GATHER_COST if compiled else GATHER_COST_NUMPY))}
+    if compiled and _is_direct_efficient(problem):
         work["direct"] = taps * c * -(-f // LANES) * LANES
-    if winograd.applies(win, problem.groups) and min(c, f) >= LEAST_CHANNELS and problem.pixels > 0:
+    if winograd.applies(win, problem.groups) and min(c, f) >= MIN_WINOGRAD_CHANNELS and problem.pixels > 0:
         work |= {f"winograd{m}": _winograd_work(problem, m, compiled) for m in (2, 4) if m == 2 or not strict}
     return min(work, key=lambda name: work[name])
 
 
-def _stays_in_registers(problem: Problem) -> bool:
-    """Whether compiled `direct` is at its best: a window larger than a pixel, and filters that fit the cache."""
+def _is_direct_efficient(problem: Problem) -> bool:
+    """Return whether the compiled direct kernel is efficient: filters larger than 1x1 that fit the cache."""
     win = problem.win
     taps = math.prod(win.kernel)
-    few = taps * problem.x[3] * problem.filters <= MOST_WEIGHTS
-    return direct.applies(win, problem.groups) and taps > 1 and win.dilation[1] == 1 and few
+    fits_cache = taps * problem.x[3] * problem.filters <= MAX_DIRECT_WEIGHTS
+    return direct.applies(win, problem.groups) and taps > 1 and win.dilation[1] == 1 and fits_cache
 
 
 def _winograd_work(problem: Problem, m: int, compiled: bool) -> float:
-    """Multiply-adds for each output pixel, what moves memory counted as so many of them."""
+    """Estimate the cost of Winograd convolution per output pixel in multiply-adds, including transforms."""
     c, f, a = problem.x[3], problem.filters, m + 2
     oh, ow = problem.win.out_size((problem.x[1], problem.x[2]))
     tiles = problem.x[0] * -(-oh // m) * -(-ow // m)
-    moved = (MOVED if wide() else MOVED_NARROW)[m] if compiled else MOVED_BY_NUMPY
-    return (tiles * a * a * (c * f + moved * (c + f)) + 30 * a * a * c * f) / problem.pixels
+    transform_cost = (TRANSFORM_COST if wide() else TRANSFORM_COST_AVX2)[m] if compiled else TRANSFORM_COST_NUMPY
+    return (tiles * a * a * (c * f + transform_cost * (c + f)) + 30 * a * a * c * f) / problem.pixels
 
 
 @functools.cache
 def tune(problem: Problem, strict: bool, compiled: bool) -> str:
-    """The fastest on this machine: the median of a forward and a backward pass over random numbers. Measured once."""
+    """Benchmark a forward and backward pass with each applicable algorithm, and return the fastest one's name."""
     rng = np.random.default_rng(0)
     names = [
         name for name, a in ALGORITHMS.items() if a.applies(problem.win, problem.groups) and not (strict and a.coarse)
@@ -199,23 +214,23 @@ def tune(problem: Problem, strict: bool, compiled: bool) -> str:
     x, W, dy = (rng.standard_normal(shape).astype(problem.dtype) for shape in (problem.x, kernel, out))
     best, fastest = math.inf, names[0]
     for name in names:
-        run = functools.partial(_both_ways, ALGORITHMS[name], x, W, dy, problem)
-        _seconds(run)  # compiles, and warms the caches
-        times = [_seconds(run)]
-        while len(times) < REPEATS and times[0] < HOPELESS * best:
-            times.append(_seconds(run))
+        run = functools.partial(_run_forward_backward, ALGORITHMS[name], x, W, dy, problem)
+        _time_call(run)  # compiles, and warms the caches
+        times = [_time_call(run)]
+        while len(times) < REPEATS and times[0] < SLOW_FACTOR * best:
+            times.append(_time_call(run))
         if (median := statistics.median(times)) < best:
             best, fastest = median, name
     return fastest
 
 
-def _both_ways(algorithm: Algorithm, x: Array, W: Array, dy: Array, problem: Problem) -> None:
+def _run_forward_backward(algorithm: Algorithm, x: Array, W: Array, dy: Array, problem: Problem) -> None:
     algorithm.forward(x, W, problem.win, problem.groups, None)
     algorithm.grad_weights(x, dy, problem.win, problem.groups)
     algorithm.grad_data(dy, W, (x.shape[1], x.shape[2]), problem.win, problem.groups)
 
 
-def _seconds(run: Callable[[], Any]) -> float:
+def _time_call(run: Callable[[], Any]) -> float:
     started = time.perf_counter()
     run()
     return time.perf_counter() - started

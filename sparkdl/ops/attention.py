@@ -2,10 +2,10 @@
 
 q, y (N, h, T, d), k, v (N, h, S, d), P (N, h, T, S), keep (N, S) or None for all keys:
 
-    P = softmax(q k^T / sqrt(d)) over the keys that count,   y = P v
+    P = softmax(q k^T / sqrt(d)) over the unmasked keys,   y = P v
 
-With `causal`, query t sees the keys 0..t only. A query that sees no key gets y = 0. Work goes on in blocks of samples
-whose scores fit the cache; any strides will do as long as the last axis is contiguous.
+With `causal`, query t attends to keys 0..t only. A fully masked query gives y = 0. Samples are processed in cache-sized
+blocks. Only the last axis must be contiguous.
 """
 
 from __future__ import annotations
@@ -25,27 +25,27 @@ BLOCK_ELEMENTS = 1 << 16  # scores in one block
 
 
 def attention(q: Array, k: Array, v: Array, keep: Array | None, causal: bool, out: Array) -> Array:
-    """Writes y into out (N, h, T, d), in place; returns P."""
+    """Write the attention output to `out` (N, h, T, d) and return the attention weights P (N, h, T, S)."""
     P, d = np.empty((*q.shape[:3], k.shape[2]), q.dtype), q.shape[3]
-    later = np.triu(np.ones(P.shape[2:], bool), 1) if causal else None
-    for rows in _blocks(P):
+    future = np.triu(np.ones(P.shape[2:], bool), 1) if causal else None
+    for rows in _iter_blocks(P):
         S = P[rows]
         np.matmul(q[rows], k[rows].transpose(0, 1, 3, 2), out=S)
         if keep is not None:
             np.copyto(S, -np.inf, where=~keep[rows, None, None])
-        if later is not None:
-            np.copyto(S, -np.inf, where=later)
+        if future is not None:
+            np.copyto(S, -np.inf, where=future)
         to_probabilities(S, 1 / math.sqrt(d))
         np.matmul(S, v[rows], out=out[rows])
     return P
 
 
 def attention_grad(q: Array, k: Array, v: Array, P: Array, dy: Array, dq: Array, dk: Array, dv: Array) -> None:
-    """Writes the gradients of q, k, v into dq, dk, dv, in place.
+    """Write the gradients of q, k, v into dq, dk, dv, in place.
 
     With dP = dy v^T: dS = P (dP - <dP, P>) / sqrt(d), dq = dS k, dk = dS^T q, dv = P^T dy.
     """
-    for rows in _blocks(P):
+    for rows in _iter_blocks(P):
         p, d = P[rows], dy[rows]
         np.matmul(p.transpose(0, 1, 3, 2), d, out=dv[rows])
         S = d @ v[rows].transpose(0, 1, 3, 2)
@@ -56,9 +56,9 @@ def attention_grad(q: Array, k: Array, v: Array, P: Array, dy: Array, dq: Array,
 
 @dispatch_to("sparkdl.ops.fast.softmax")
 def to_probabilities(S: Array, scale: float) -> None:
-    """S (..., T) <- softmax(scale S), in place; 0 throughout a row that is -inf throughout."""
+    """Replace the scores S (..., T) by softmax(scale S), in place. A fully masked row becomes zeros."""
     top = S.max(axis=-1, keepdims=True)
-    np.copyto(top, 0, where=top == -np.inf)  # where nothing counts, every e^S below is 0
+    np.copyto(top, 0, where=top == -np.inf)  # avoids -inf - -inf in fully masked rows
     S -= top
     S *= scale
     np.exp(S, out=S)
@@ -69,14 +69,14 @@ def to_probabilities(S: Array, scale: float) -> None:
 
 @dispatch_to("sparkdl.ops.fast.softmax")
 def scores_grad(S: Array, P: Array, scale: float) -> None:
-    """S <- scale P (S - <S, P>), in place: from the gradient of the probabilities P (..., T) to that of the scores."""
+    """Backpropagate through the softmax with output P, in place: S <- scale P (S - <S, P>)."""
     S -= np.einsum("nhqk,nhqk->nhq", S, P)[..., None]
     S *= P
     S *= scale
 
 
-def _blocks(P: Array) -> Iterator[slice]:
-    """Samples, a few at a time."""
+def _iter_blocks(P: Array) -> Iterator[slice]:
+    """Yield batch slices whose attention weights fit the cache."""
     step = max(1, BLOCK_ELEMENTS // max(1, P[:1].size))
     for start in range(0, len(P), step):
         yield slice(start, start + step)

@@ -9,8 +9,8 @@ The windows of a block of output pixels are gathered as the rows of a matrix (T,
 and BLAS multiplies it with the filters (Chellapilla et al. 2006). The block's memory is reused across the batch;
 neither the rows nor the padded input of a whole batch ever exist.
 
-Largest error in float32, against float64 and as a share of the largest result, over 16 to 512 channels of normal
-numbers: 7e-7.
+Maximum float32 error, relative to the largest float64 output, for 16 to 512 channels of Gaussian
+inputs: 7e-7.
 """
 
 from __future__ import annotations
@@ -30,14 +30,16 @@ from sparkdl.ops.window import Block, Pair, Window, blocks, patch, taps, windows
 
 __all__ = ["conv2d", "conv2d_grad_data", "conv2d_grad_weights", "gather_rows", "scatter_rows"]
 
-BLOCK_ELEMENTS = 1 << 20  # in one block's rows, within
-BLOCK_PIXELS = (512, 8192)  # pixels: BLAS falls off below, the caches above
-SHORT_RUN = 16  # a window's row of fewer contiguous elements is gathered tap by tap, along the image
-DEPTHWISE_CHANNELS = 16  # from here on einsum's loop over channels beats one product of (T, kh*kw) by (kh*kw, 1) each
+BLOCK_ELEMENTS = 1 << 20  # target size of one block's im2row matrix
+BLOCK_PIXELS = (512, 8192)  # limits on pixels per block: fewer slow the BLAS down, more overflow the cache
+SHORT_RUN = 16  # window rows with fewer contiguous elements are gathered one filter tap at a time
+DEPTHWISE_CHANNELS = 16  # from this many channels, the depthwise kernel beats one matrix product per channel
 
 
 def conv2d(x: Array, W: Array, win: Window, groups: int = 1, b: Array | None = None) -> Array:
-    """x (N, H, W, C), W (kh, kw, C/groups, F), b (F,) or None -> y (N, OH, OW, F) in the dtype of W."""
+    """Convolve by im2row: x (N, H, W, C), W (kh, kw, C/groups, F), b (F,) or None -> y (N, OH, OW, F) in the dtype of
+    W.
+    """
     if _is_depthwise(W.shape, groups):
         y = depthwise(x, W[:, :, 0], win)
         if b is not None:
@@ -54,7 +56,7 @@ def conv2d(x: Array, W: Array, win: Window, groups: int = 1, b: Array | None = N
 
 
 def conv2d_grad_weights(x: Array, dy: Array, win: Window, groups: int = 1) -> Array:
-    """x (N, H, W, C), dy (N, OH, OW, F) -> dW (kh, kw, C/groups, F): the sum over blocks of rows^T dy."""
+    """Compute the filter gradient dW (kh, kw, C/groups, F) from x (N, H, W, C) and dy (N, OH, OW, F)."""
     dW = np.zeros((*win.kernel, x.shape[3] // groups, dy.shape[3]), dy.dtype)
     if _is_depthwise(dW.shape, groups):
         dW[:, :, 0] = depthwise_grad_weights(x, dy, win)
@@ -66,17 +68,16 @@ def conv2d_grad_weights(x: Array, dy: Array, win: Window, groups: int = 1) -> Ar
 
 
 def conv2d_grad_data(dy: Array, W: Array, size: Pair, win: Window, groups: int = 1) -> Array:
-    """dy (N, OH, OW, F), W (kh, kw, C/groups, F), size = (H, W) -> dx (N, H, W, C).
+    """Compute the input gradient dx (N, *size, C) from dy (N, OH, OW, F) and W (kh, kw, C/groups, F).
 
-    dx is itself a convolution: of dy, at stride 1, with the filters reversed in space and transposed. With a stride,
-    rows h = start (mod stride) of dx each see their own subset of the filters' rows, and columns likewise, so dx is
-    several smaller convolutions, interleaved: nothing is multiplied by zeros put between the outputs. Compiled, where
-    that means fewer elements, the rows' own gradients dy W^T are added up where the rows were taken from.
+    dx is a stride-1 convolution of dy with the flipped, transposed filters. A strided convolution splits into one such
+    convolution per stride phase, which avoids multiplying by inserted zeros. With compiled kernels, dy W^T is
+    scatter-added instead (row2im) if that moves fewer elements.
     """
     if _is_depthwise(W.shape, groups):
         return depthwise_grad_data(dy, W[:, :, 0], size, win)
-    if enabled(W.dtype) and groups == 1 and _scatters(dy.shape, W.shape, size, win):
-        return _grad_by_rows(dy, W, size, win)
+    if enabled(W.dtype) and groups == 1 and _prefers_row2im(dy.shape, W.shape, size, win):
+        return _grad_by_row2im(dy, W, size, win)
     rows, cols = phases(size, (dy.shape[1], dy.shape[2]), win)
     if win.stride == (1, 1):
         return _grad_phase(dy, W, groups, rows[0], cols[0])
@@ -87,14 +88,14 @@ def conv2d_grad_data(dy: Array, W: Array, size: Pair, win: Window, groups: int =
     return dx
 
 
-def _scatters(out: Shape, filters: Shape, size: Pair, win: Window) -> bool:
-    """Whether dx is cheaper by scattering kh kw C elements for each output than by gathering kh kw F for each input."""
+def _prefers_row2im(out: Shape, filters: Shape, size: Pair, win: Window) -> bool:
+    """Return whether computing dx by row2im moves fewer elements than computing it as a convolution."""
     n, c, f = 1 if is_batch_invariant() else max(1, out[0]), filters[2], filters[3]
-    gathered = math.prod(size) // math.prod(win.stride) * f + 2 * c * f // n  # and the filters must be turned over
+    gathered = math.prod(size) // math.prod(win.stride) * f + 2 * c * f // n  # includes flipping the filters
     return win.kernel != (1, 1) and min(map(min, win.pads)) >= 0 and out[1] * out[2] * c < gathered
 
 
-def _grad_by_rows(dy: Array, W: Array, size: Pair, win: Window) -> Array:
+def _grad_by_row2im(dy: Array, W: Array, size: Pair, win: Window) -> Array:
     kh, kw, c, f = W.shape
     dx = np.empty((len(dy), *size, c), W.dtype)
     pixels = dy.shape[1] * dy.shape[2]
@@ -109,7 +110,7 @@ def _grad_by_rows(dy: Array, W: Array, size: Pair, win: Window) -> Array:
 
 @dispatch_to("sparkdl.ops.fast.conv")
 def scatter_rows(rows: Array, shape: Shape, win: Window) -> Array:
-    """The adjoint of gathering: rows (T, kh*kw*C) added up where they lie in an image (n, H, W, C) = shape."""
+    """Scatter-add window rows (T, kh*kw*C) into images of `shape` (n, H, W, C): the adjoint of im2row."""
     n, height, width, c = shape
     out = win.out_size((height, width))
     dx, parts = np.zeros(shape, rows.dtype), rows.reshape(n, *out, math.prod(win.kernel), c)
@@ -126,30 +127,30 @@ def _grad_phase(dy: Array, W: Array, groups: int, r: Phase, c: Phase) -> Array:
 
 
 def _is_depthwise(shape: Shape, groups: int) -> bool:
-    """Whether filters of this shape map each channel, of enough, to one filter of its own."""
+    """Return whether the filters are depthwise and have enough channels for the depthwise kernel."""
     return shape[2] == 1 and shape[3] == groups >= DEPTHWISE_CHANNELS
 
 
 def _by_group(a: Array, groups: int) -> Array:
-    """(..., groups * K) -> (groups, T, K), T all other axes in one: a view, whose matrices BLAS takes as they lie."""
+    """View (..., groups * K) as one matrix per group, (groups, T, K), flattening the leading axes."""
     return a.reshape(math.prod(a.shape[:-1]), groups, a.shape[-1] // groups).transpose(1, 0, 2)
 
 
-def _seen(x: Array, out_shape: Shape, win: Window) -> Iterator[tuple[Block, Array]]:
-    """Per block of output pixels: its index into (N, OH), and what it sees of the padded x (n, h, w, C)."""
-    least, most = BLOCK_PIXELS
-    pixels = min(max(BLOCK_ELEMENTS // (math.prod(win.kernel) * x.shape[3]), least), most)
+def _iter_patches(x: Array, out_shape: Shape, win: Window) -> Iterator[tuple[Block, Array]]:
+    """Yield each output block's index into (N, OH) and its padded input patch (n, h, w, C)."""
+    low, high = BLOCK_PIXELS
+    pixels = min(max(BLOCK_ELEMENTS // (math.prod(win.kernel) * x.shape[3]), low), high)
     for block in blocks(out_shape, pixels):
         yield block, patch(x, block, win, out_shape[2])
 
 
 def _im2row(x: Array, out_shape: Shape, win: Window, groups: int) -> Iterator[tuple[Block, Array]]:
-    """Per block of output pixels: its index into (N, OH), and its windows as rows (groups, T, kh*kw*C/groups).
+    """Yield each output block's index into (N, OH) and its im2row matrix (groups, T, kh*kw*C/groups).
 
-    The next block overwrites the rows.
+    The matrix's memory is reused for the next block.
     """
     buffer = np.empty(0, x.dtype)
-    for block, seen in _seen(x, out_shape, win):
+    for block, seen in _iter_patches(x, out_shape, win):
         pixels = (block[0].stop - block[0].start) * (block[1].stop - block[1].start) * out_shape[2]
         size = pixels * math.prod(win.kernel) * x.shape[3]
         if buffer.size < size:
@@ -159,15 +160,15 @@ def _im2row(x: Array, out_shape: Shape, win: Window, groups: int) -> Iterator[tu
 
 @dispatch_to("sparkdl.ops.fast.conv")
 def gather_rows(seen: Array, win: Window, groups: int, buffer: Array) -> Array:
-    """The windows over seen (n, h, w, C) as rows (groups, T, kh*kw*C/groups), in the buffer where they must move."""
-    found = windows(seen, win)
-    n, oh, ow, kh, kw, c = found.shape
+    """Build the im2row matrix (groups, T, kh*kw*C/groups) of a patch (n, h, w, C), in `buffer` if needed."""
+    views = windows(seen, win)
+    n, oh, ow, kh, kw, c = views.shape
     pixels, k = n * oh * ow, c // groups
-    if kh == kw == 1:  # at stride 1 the pixels as they lie
-        return found.reshape(pixels, groups, k).transpose(1, 0, 2)
-    found = found.reshape(n, oh, ow, kh, kw, groups, k)
-    if kw * k < SHORT_RUN:  # as columns, which are copied in longer runs; BLAS takes either order
-        np.copyto(buffer.reshape(groups, kh, kw, k, n, oh, ow), found.transpose(5, 3, 4, 6, 0, 1, 2))
+    if kh == kw == 1:  # needs no copy at stride 1
+        return views.reshape(pixels, groups, k).transpose(1, 0, 2)
+    views = views.reshape(n, oh, ow, kh, kw, groups, k)
+    if kw * k < SHORT_RUN:  # the transposed layout copies longer runs, and the BLAS accepts either
+        np.copyto(buffer.reshape(groups, kh, kw, k, n, oh, ow), views.transpose(5, 3, 4, 6, 0, 1, 2))
         return buffer.reshape(groups, kh * kw * k, pixels).transpose(0, 2, 1)
-    np.copyto(buffer.reshape(groups, n, oh, ow, kh, kw, k), found.transpose(5, 0, 1, 2, 3, 4, 6))
+    np.copyto(buffer.reshape(groups, n, oh, ow, kh, kw, k), views.transpose(5, 0, 1, 2, 3, 4, 6))
     return buffer.reshape(groups, pixels, kh * kw * k)

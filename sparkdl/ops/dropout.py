@@ -1,4 +1,4 @@
-"""Dropout's product with its mask; x, y (N, ...), kept (N, ...) of booleans."""
+"""Application of a boolean dropout mask."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ __all__ = ["drop"]
 
 @dispatch_to("sparkdl.ops.fast.dropout")
 def drop(x: Array, kept: Array, rate: float) -> Array:
-    """y = x / (1 - rate) where kept, else 0; x where kept for a rate of 1, which keeps nothing."""
+    """Compute x / (1 - rate) where the mask `kept` is True, and 0 elsewhere. A rate of 1 skips the scaling."""
     y: Array = x * kept
     if rate < 1:
         y *= 1 / (1 - rate)

@@ -1,4 +1,4 @@
-"""Elementary functions of each entry, and their derivatives; x, y, dy, dx share one shape and dtype."""
+"""Elementwise math functions and their derivatives. x, y, dy and dx share one shape and dtype."""
 
 from __future__ import annotations
 
@@ -11,58 +11,55 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.ops.gelu import normal_cdf
 
-__all__ = ["UNARY_FUNCTIONS", "Function", "erf", "hard_swish", "hard_swish_grad", "rounded"]
+__all__ = ["UNARY_FUNCTIONS", "Function", "erf", "hard_swish", "hard_swish_grad", "round_mantissa"]
 
 
-NEAR = 0.5  # below, 1 - erfc x has lost digits of erf x; a series keeps them
+SERIES_LIMIT = 0.5  # below this, 1 - erfc(x) loses precision, so erf uses its Taylor series
 SERIES = [(-1) ** n / (math.factorial(n) * (2 * n + 1)) for n in range(14)]  # erf x = 2 / sqrt(pi) sum_n c_n x^(2n + 1)
 
 
 class Function(NamedTuple):
-    """y = value(x); dy/dx = slope(x, y), or None where it is 0 almost everywhere."""
+    """A unary function y = value(x) and its derivative slope(x, y), which is None for step functions."""
 
     value: Callable[[Array], Array]
     slope: Callable[[Array, Array], Any] | None
 
 
 def erf(x: Array) -> Array:
-    """The error function, 2 / sqrt(pi) times the integral of exp(-t^2) from 0 to x."""
+    """Compute the error function, 2 / sqrt(pi) times the integral of exp(-t^2) from 0 to x."""
     root = x.dtype.type(math.sqrt(2))
     far = 2 * normal_cdf(x * root) - 1
-    near = np.clip(x, -NEAR, NEAR)
+    near = np.clip(x, -SERIES_LIMIT, SERIES_LIMIT)
     square = near * near
     total = np.full_like(x, SERIES[-1])
     for c in reversed(SERIES[:-1]):
         total = total * square + x.dtype.type(c)
-    y: Array = np.where(np.abs(x) < NEAR, x.dtype.type(2 / math.sqrt(math.pi)) * near * total, far)
+    y: Array = np.where(np.abs(x) < SERIES_LIMIT, x.dtype.type(2 / math.sqrt(math.pi)) * near * total, far)
     return y
 
 
-def rounded(x: Array, kept: int) -> Array:
-    """x to the nearest number with `kept` binary digits after the first, ties to even; infinities and NaN as they are.
-
-    The range of exponents stays that of x.
-    """
+def round_mantissa(x: Array, kept: int) -> Array:
+    """Round x to `kept` mantissa bits, ties to even. The exponent range, infinities and NaN are unchanged."""
     fraction, exponent = np.frexp(x)
     scale = 2.0 ** (kept + 1)
-    with np.errstate(over="ignore"):  # beyond the range lies infinity
+    with np.errstate(over="ignore"):  # overflow to infinity is intended
         y: Array = np.where(np.isfinite(x), np.ldexp(np.rint(fraction * scale) / scale, exponent), x)
     return y.astype(x.dtype, copy=False)
 
 
-def _float16(x: Array) -> Array:
-    with np.errstate(over="ignore"):  # beyond its range lies infinity
+def _round_to_float16(x: Array) -> Array:
+    with np.errstate(over="ignore"):  # overflow to infinity is intended
         return x.astype(np.float16).astype(x.dtype)
 
 
 def hard_swish(x: Array) -> Array:
-    """y = x min(max(x / 6 + 1 / 2, 0), 1)."""
+    """Compute y = x min(max(x / 6 + 1 / 2, 0), 1)."""
     y: Array = x * np.clip(x / 6 + 0.5, 0, 1)
     return y
 
 
 def hard_swish_grad(x: Array, dy: Array) -> Array:
-    """dx = dy (x / 3 + 1 / 2) where -3 < x < 3; dy above, 0 below."""
+    """Compute the gradient dx = dy (x / 3 + 1 / 2) where -3 < x < 3; dy above, 0 below."""
     dx: Array = dy * np.where(x < 3, np.where(x > -3, x / 3 + 0.5, 0), 1)
     return dx
 
@@ -73,13 +70,13 @@ UNARY_FUNCTIONS: dict[str, Function] = {
     "acosh": Function(np.arccosh, lambda x, y: 1 / np.sqrt(x * x - 1)),
     "asin": Function(np.arcsin, lambda x, y: 1 / np.sqrt(1 - x * x)),
     "asinh": Function(np.arcsinh, lambda x, y: 1 / np.sqrt(1 + x * x)),
-    "bfloat16": Function(lambda x: rounded(x, 7), lambda x, y: 1),
+    "bfloat16": Function(lambda x: round_mantissa(x, 7), lambda x, y: 1),
     "ceil": Function(np.ceil, None),
     "cos": Function(np.cos, lambda x, y: -np.sin(x)),
     "cosh": Function(np.cosh, lambda x, y: np.sinh(x)),
     "erf": Function(erf, lambda x, y: 2 / math.sqrt(math.pi) * np.exp(-x * x)),
     "exp": Function(np.exp, lambda x, y: y),
-    "float16": Function(_float16, lambda x, y: 1),
+    "float16": Function(_round_to_float16, lambda x, y: 1),
     "floor": Function(np.floor, None),
     "round": Function(np.rint, None),
     "sign": Function(np.sign, None),

@@ -1,4 +1,4 @@
-"""Rows of a table by index, and their gradient. table (V, D), at (M,) in 0..V-1, rows (M, D)."""
+"""Embedding lookup and its gradient."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ __all__ = ["embed", "embed_grad"]
 
 
 def embed(table: Array, at: Array) -> Array:
-    """rows[m] = table[at[m]]."""
+    """Look up the rows (M, D) of an embedding table (V, D) at the indices `at` (M,)."""
     return table.take(at, axis=0)
 
 
 @dispatch_to("sparkdl.ops.fast.embedding")
 def embed_grad(dtable: Array, at: Array, drows: Array) -> None:
-    """dtable[v] += the sum of drows[m] over all m with at[m] = v, in place; rows that no index names are not touched.
+    """Scatter-add the row gradients `drows` (M, D) into `dtable` (V, D) at the indices `at`, in place.
 
-    An indexed += would keep one of several equal indices only. Sorted by index, the rows of each are a run to add up.
+    NumPy's indexed += drops duplicate indices, so the rows are sorted by index and summed first.
     """
     if not len(at):
         return

@@ -1,9 +1,8 @@
-"""Normalisation within a sample: over the last axis, or over groups of channels.
+"""Layer, group and RMS normalization, computed in cache-sized blocks.
 
-Rows: x, y, dy, dx (R, D), mean, inv (R, 1). Groups: x, y, dy, dx (N, P, C) of P pixels, mean, inv (N, 1, C), each
-channel beside those of its group. inv = 1 / sqrt(var + eps), gamma, beta (D,) or (C,). Variances are the mean squares
-of deviations from the mean, so that one small beside the squared mean survives. Work goes on in blocks that fit the
-cache.
+Layer norm takes x (R, D) and returns mean and inv as (R, 1), where inv = 1 / sqrt(var + eps). Group norm takes x (N, P,
+C) with P pixels and returns them as (N, 1, C), repeated for each channel of a group. Variances are computed from
+centered values to avoid cancellation.
 """
 
 from __future__ import annotations
@@ -23,12 +22,12 @@ BLOCK_ELEMENTS = 1 << 16
 
 @dispatch_to("sparkdl.ops.fast.layer_norm")
 def layer_norm(x: Array, gamma: Array, beta: Array, eps: float) -> tuple[Array, Array, Array]:
-    """y = gamma (x - mean) inv + beta, and mean, inv; over the last axis of x (R, D)."""
+    """Normalize the rows of x (R, D). Return y = gamma (x - mean) inv + beta, the mean and inv = 1 / std."""
     y, mean, inv = np.empty_like(x), np.empty((len(x), 1), x.dtype), np.empty((len(x), 1), x.dtype)
-    share = np.full((x.shape[1], 1), 1 / x.shape[1], x.dtype)
-    for rows in _blocks(x):
+    weights = np.full((x.shape[1], 1), 1 / x.shape[1], x.dtype)
+    for rows in _iter_blocks(x):
         out = y[rows]
-        np.matmul(x[rows], share, out=mean[rows])
+        np.matmul(x[rows], weights, out=mean[rows])
         np.subtract(x[rows], mean[rows], out=out)
         var = np.einsum("rd,rd->r", out, out)[:, None] / x.shape[1]
         np.divide(1, np.sqrt(var + eps), out=inv[rows])
@@ -40,19 +39,19 @@ def layer_norm(x: Array, gamma: Array, beta: Array, eps: float) -> tuple[Array, 
 
 @dispatch_to("sparkdl.ops.fast.layer_norm")
 def layer_norm_grad(x: Array, dy: Array, gamma: Array, mean: Array, inv: Array) -> tuple[Array, Array, Array]:
-    """dx, dgamma, dbeta (D,). With h = (x - mean) inv and d = gamma dy:
+    """Return the layer norm gradients dx, dgamma and dbeta. With h = (x - mean) inv and d = gamma dy:
 
     dx = inv (d - <d> - h <d h>), <> the mean over the row (Ba et al. 2016).
     """
     dx, dgamma, dbeta = np.empty_like(x), np.zeros_like(gamma), np.zeros_like(gamma)
-    share = gamma[:, None] / x.shape[1]
-    for rows in _blocks(x):
+    weights = gamma[:, None] / x.shape[1]
+    for rows in _iter_blocks(x):
         h, d, out = (x[rows] - mean[rows]) * inv[rows], dy[rows], dx[rows]
         dbeta += d.sum(axis=0)
         np.multiply(d, h, out=out)
         dgamma += out.sum(axis=0)
-        h *= out @ share
-        h += d @ share
+        h *= out @ weights
+        h += d @ weights
         np.multiply(d, gamma, out=out)
         out -= h
         out *= inv[rows]
@@ -61,10 +60,10 @@ def layer_norm_grad(x: Array, dy: Array, gamma: Array, mean: Array, inv: Array) 
 
 @dispatch_to("sparkdl.ops.fast.layer_norm")
 def group_norm(x: Array, groups: int, gamma: Array, beta: Array, eps: float) -> tuple[Array, Array, Array]:
-    """y = gamma (x - mean) inv + beta, and mean, inv; over the pixels and channels of each group of x (N, P, C)."""
+    """Normalize each channel group of each sample of x (N, P, C). Return y, the mean and inv = 1 / std."""
     y, shape = np.empty_like(x), (len(x), 1, x.shape[2])
     mean, inv = np.empty(shape, x.dtype), np.empty(shape, x.dtype)
-    for rows in _blocks(x):
+    for rows in _iter_blocks(x):
         mean[rows] = _group_mean(x[rows].sum(axis=1), groups, x.shape[1])
         out = np.subtract(x[rows], mean[rows], out=y[rows])
         var = _group_mean(np.einsum("npc,npc->nc", out, out), groups, x.shape[1])
@@ -78,9 +77,9 @@ def group_norm(x: Array, groups: int, gamma: Array, beta: Array, eps: float) -> 
 def group_norm_grad(
     x: Array, dy: Array, groups: int, gamma: Array, mean: Array, inv: Array
 ) -> tuple[Array, Array, Array]:
-    """dx, dgamma, dbeta (C,): as `layer_norm_grad`, <> the mean over the group (Wu & He 2018)."""
+    """Return the group norm gradients dx (N, P, C), dgamma (C,) and dbeta (C,) (Wu & He 2018)."""
     dx, dgamma, dbeta = np.empty_like(x), np.zeros_like(gamma), np.zeros_like(gamma)
-    for rows in _blocks(x):
+    for rows in _iter_blocks(x):
         h, d, out = (x[rows] - mean[rows]) * inv[rows], dy[rows], dx[rows]
         d_sum, dh_sum = d.sum(axis=1), np.einsum("npc,npc->nc", d, h)
         dbeta += d_sum.sum(axis=0)
@@ -94,9 +93,9 @@ def group_norm_grad(
 
 
 def rms_norm(x: Array, gamma: Array, eps: float) -> tuple[Array, Array]:
-    """y = gamma x inv, and inv = 1 / sqrt(<x^2> + eps) (R, 1); <> the mean over the last axis of x (R, D)."""
+    """Normalize the rows of x (R, D). Return y = gamma x inv and inv = 1 / sqrt(mean(x^2) + eps) (R, 1)."""
     y, inv = np.empty_like(x), np.empty((len(x), 1), x.dtype)
-    for rows in _blocks(x):
+    for rows in _iter_blocks(x):
         square = np.einsum("rd,rd->r", x[rows], x[rows])[:, None] / x.shape[1]
         np.divide(1, np.sqrt(square + eps), out=inv[rows])
         out = np.multiply(x[rows], inv[rows], out=y[rows])
@@ -105,14 +104,17 @@ def rms_norm(x: Array, gamma: Array, eps: float) -> tuple[Array, Array]:
 
 
 def rms_norm_grad(x: Array, dy: Array, gamma: Array, inv: Array) -> tuple[Array, Array]:
-    """dx, dgamma (D,). With h = x inv and d = gamma dy: dx = inv (d - h <d h>) (Zhang & Sennrich 2019)."""
+    """Return the RMS norm gradients dx (R, D) and dgamma (D,).
+
+    With h = x inv and d = gamma dy, dx = inv (d - h mean(d h)) (Zhang & Sennrich 2019).
+    """
     dx, dgamma = np.empty_like(x), np.zeros_like(gamma)
-    share = gamma[:, None] / x.shape[1]
-    for rows in _blocks(x):
+    weights = gamma[:, None] / x.shape[1]
+    for rows in _iter_blocks(x):
         h, out = x[rows] * inv[rows], dx[rows]
         np.multiply(dy[rows], h, out=out)
         dgamma += out.sum(axis=0)
-        h *= out @ share
+        h *= out @ weights
         np.multiply(dy[rows], gamma, out=out)
         out -= h
         out *= inv[rows]
@@ -120,15 +122,15 @@ def rms_norm_grad(x: Array, dy: Array, gamma: Array, inv: Array) -> tuple[Array,
 
 
 def _group_mean(sums: Array, groups: int, pixels: int) -> Array:
-    """Sums of each channel (n, C) -> the mean of each group beside all its channels (n, 1, C)."""
+    """Convert per-channel sums (n, C) to group means, repeated for each channel (n, 1, C)."""
     n, c = sums.shape
     means = sums.reshape(n, groups, c // groups).sum(axis=2) / (pixels * (c // groups))
-    beside: Array = means.repeat(c // groups, axis=1)[:, None]
-    return beside
+    per_channel: Array = means.repeat(c // groups, axis=1)[:, None]
+    return per_channel
 
 
-def _blocks(x: Array) -> Iterator[slice]:
-    """Rows of x, a few at a time."""
+def _iter_blocks(x: Array) -> Iterator[slice]:
+    """Yield cache-sized slices of the first axis of x."""
     step = max(1, BLOCK_ELEMENTS // max(1, x[:1].size))
     for start in range(0, len(x), step):
         yield slice(start, start + step)

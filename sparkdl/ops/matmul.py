@@ -1,4 +1,4 @@
-"""Matrix products, and what is added to them in passing."""
+"""Matrix multiplication with a fused bias or accumulation."""
 
 from __future__ import annotations
 
@@ -13,10 +13,7 @@ __all__ = ["add_matmul", "matmul"]
 
 @dispatch_to("sparkdl.ops.fast.matmul")
 def matmul(a: Array, b: Array, out: Array | None = None, bias: Array | None = None) -> Array:
-    """a (..., R, K), b (..., K, C), bias (C,) or None -> a b + bias (..., R, C), in `out` if given.
-
-    `out` must not share memory with the others.
-    """
+    """Compute a @ b + bias for a (..., R, K), b (..., K, C) and bias (C,). `out` must not overlap the inputs."""
     out = np.matmul(a, b, out=out)
     if bias is not None and out.size:
         wide = widen_rows(out) if out.flags.c_contiguous else out  # NumPy is slow on short rows
@@ -26,6 +23,6 @@ def matmul(a: Array, b: Array, out: Array | None = None, bias: Array | None = No
 
 @dispatch_to("sparkdl.ops.fast.matmul")
 def add_matmul(a: Array, b: Array, out: Array) -> Array:
-    """a (..., R, K), b (..., K, C): out (..., R, C) += a b, in place."""
+    """Compute out += a @ b in place, for a (..., R, K), b (..., K, C) and out (..., R, C)."""
     out += a @ b
     return out

@@ -1,4 +1,4 @@
-"""Padding and cropping of images, with the adjoint of each way of filling the margin.
+"""Padding and cropping of images, and their gradients.
 
 x (N, H, W, C), y (N, top + H + bottom, left + W + right, C). Modes, along one axis a b c d padded by 2:
 
@@ -21,20 +21,22 @@ __all__ = ["MODES", "PaddingMode", "crop2d", "pad2d", "pad2d_grad", "source"]
 PaddingMode = Literal["zeros", "reflect", "replicate", "circular"]
 MODES: tuple[str, ...] = get_args(PaddingMode)
 
-_NUMPY = {"reflect": "reflect", "replicate": "edge", "circular": "wrap"}
+_NUMPY_MODES = {"reflect": "reflect", "replicate": "edge", "circular": "wrap"}
 
 
 def source(size: int, pads: Pair, mode: str) -> Array:
-    """Which of `size` positions each position of the padded axis repeats. Raises ValueError where there is none."""
-    most = size - 1 if mode == "reflect" else size
-    if mode != "replicate" and max(pads) > most:
-        raise InvalidValueError(f"{mode} padding of {size} positions reaches {most} at most on a side; got {pads}")
-    at: Array = np.pad(np.arange(size), pads, _NUMPY[mode])  # type: ignore[call-overload]
+    """Return the input index that each position of a padded axis copies. Raise ValueError for too much padding."""
+    limit = size - 1 if mode == "reflect" else size
+    if mode != "replicate" and max(pads) > limit:
+        raise InvalidValueError(
+            f"{mode} padding of an axis of size {size} must be at most {limit} per side; got {pads}"
+        )
+    at: Array = np.pad(np.arange(size), pads, _NUMPY_MODES[mode])  # type: ignore[call-overload]
     return at
 
 
 def pad2d(x: Array, pads: Pads, mode: str = "zeros") -> Array:
-    """x (N, H, W, C) -> y, wider by `pads`, its margin filled as `mode` says."""
+    """Pad the height and width of x (N, H, W, C) by ((top, bottom), (left, right)), using the given mode."""
     if mode == "zeros":
         return np.pad(x, ((0, 0), *pads, (0, 0)))
     rows, cols = (source(n, p, mode) for n, p in zip(x.shape[1:3], pads, strict=True))
@@ -43,21 +45,21 @@ def pad2d(x: Array, pads: Pads, mode: str = "zeros") -> Array:
 
 
 def pad2d_grad(dy: Array, size: Pair, pads: Pads, mode: str = "zeros") -> Array:
-    """dy, wider by `pads` than (H, W) = size -> dx (N, H, W, C): each position gets what its copies got."""
+    """Compute the input gradient (N, *size, C) of `pad2d` by summing dy over the copies of each pixel."""
     if mode == "zeros":
         return crop2d(dy, pads)
-    return _fold(_fold(dy, 1, size[0], pads[0], mode), 2, size[1], pads[1], mode)
+    return _unpad_grad(_unpad_grad(dy, 1, size[0], pads[0], mode), 2, size[1], pads[1], mode)
 
 
 def crop2d(x: Array, pads: Pads) -> Array:
-    """x (N, H, W, C) -> a view of it without `pads` on its sides."""
+    """Return a view of x (N, H, W, C) with ((top, bottom), (left, right)) pixels removed."""
     (top, bottom), (left, right) = pads
     return x[:, top : x.shape[1] - bottom, left : x.shape[2] - right]
 
 
-def _fold(dy: Array, axis: int, size: int, pads: Pair, mode: str) -> Array:
+def _unpad_grad(dy: Array, axis: int, size: int, pads: Pair, mode: str) -> Array:
     at, dy = source(size, pads, mode), np.moveaxis(dy, axis, 0)
     dx = dy[pads[0] : pads[0] + size].copy()
-    for margin in (*range(pads[0]), *range(pads[0] + size, len(at))):  # few, and several may repeat one position
+    for margin in (*range(pads[0]), *range(pads[0] + size, len(at))):  # a loop, because the indices can repeat
         dx[at[margin]] += dy[margin]
     return np.moveaxis(dx, 0, axis)

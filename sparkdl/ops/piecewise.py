@@ -1,9 +1,9 @@
-"""Curves over bins that are linear within each: a vector for a number. J numbers a row, M bins, vectors of D entries.
+"""Piecewise-linear embeddings of J numeric features, each with M bins and D output dimensions.
 
-position (N, J) is bin + fraction, from 0 to M, or -1 for a missing number; z (N, J) its standardised value;
+position (N, J) is bin + fraction, from 0 to M, or -1 for a missing value; z (N, J) its standardized value;
 w (J, M + 1, D), v and l (J, D):
 
-    y = v + sum_{m<b} w_m + f w_b + z l,        y = v + w_M for a missing number.
+    y = v + sum_{m<b} w_m + f w_b + z l,        y = v + w_M for a missing value.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ __all__ = ["piecewise", "piecewise_grad"]
 
 @dispatch_to("sparkdl.ops.fast.piecewise")
 def piecewise(position: Array, z: Array, w: Array, v: Array, l: Array) -> Array:  # noqa: E741  # as in the formula
-    """y (N, J, D)."""
-    numbers, rows, dim = w.shape
-    at, f = _places(position, rows, w.dtype)
-    reached = np.zeros_like(w)  # sum_{m<b} w_m, from 0 for the first bin
-    np.cumsum(w[:, :-1], axis=1, out=reached[:, 1:])
-    y = embed(reached.reshape(-1, dim), at)
+    """Embed numeric features, given as bin positions and standardized values (N, J), into vectors (N, J, D)."""
+    features, rows, dim = w.shape
+    at, f = _locate_bins(position, rows, w.dtype)
+    prefix = np.zeros_like(w)  # sum_{m<b} w_m, from 0 for the first bin
+    np.cumsum(w[:, :-1], axis=1, out=prefix[:, 1:])
+    y = embed(prefix.reshape(-1, dim), at)
     y[position.reshape(-1) < 0] = 0
     y += embed(w.reshape(-1, dim), at) * f[:, None]
-    y = y.reshape(-1, numbers, dim)
+    y = y.reshape(-1, features, dim)
     y += v
     y += z[..., None] * l
     return y
@@ -37,24 +37,24 @@ def piecewise(position: Array, z: Array, w: Array, v: Array, l: Array) -> Array:
 
 @dispatch_to("sparkdl.ops.fast.piecewise")
 def piecewise_grad(position: Array, z: Array, dy: Array, bins: int) -> tuple[Array, Array, Array]:
-    """dy (N, J, D) -> (dw, dv, dl), sums over the rows."""
-    rows, numbers, dim = len(dy), dy.shape[1], dy.shape[2]
-    at, f = _places(position, bins + 1, dy.dtype)
-    flat = dy.reshape(rows * numbers, dim)
-    dw = np.zeros((numbers * (bins + 1), dim), dy.dtype)
+    """Return the parameter gradients dw, dv and dl for dy (N, J, D), summed over the batch."""
+    rows, features, dim = len(dy), dy.shape[1], dy.shape[2]
+    at, f = _locate_bins(position, bins + 1, dy.dtype)
+    flat = dy.reshape(rows * features, dim)
+    dw = np.zeros((features * (bins + 1), dim), dy.dtype)
     embed_grad(dw, at, flat * f[:, None])
-    dw = dw.reshape(numbers, bins + 1, dim)
-    known = np.flatnonzero(position.reshape(-1) >= 0)
-    reached = np.zeros((numbers * (bins + 1), dim), dy.dtype)
-    embed_grad(reached, at[known], flat[known])
-    # w_m is part of all sums that end beyond it.
-    after = np.cumsum(reached.reshape(dw.shape)[:, :0:-1], axis=1)[:, ::-1]
+    dw = dw.reshape(features, bins + 1, dim)
+    present = np.flatnonzero(position.reshape(-1) >= 0)
+    prefix = np.zeros((features * (bins + 1), dim), dy.dtype)
+    embed_grad(prefix, at[present], flat[present])
+    # w_m contributes to all later bins.
+    after = np.cumsum(prefix.reshape(dw.shape)[:, :0:-1], axis=1)[:, ::-1]
     dw[:, :-1] += after
     return dw, dy.sum(axis=0), np.einsum("nj,njd->jd", z, dy)
 
 
-def _places(position: Array, rows: int, dtype: np.dtype[Any]) -> tuple[Array, Array]:
-    """Rows of the flattened w (N J,), and the fractions."""
+def _locate_bins(position: Array, rows: int, dtype: np.dtype[Any]) -> tuple[Array, Array]:
+    """Convert bin positions (N, J) to row indices into the flattened weights and fractions within the bin."""
     missing = position < 0
     b = np.where(missing, rows - 1, np.floor(position)).astype(np.intp)
     f = np.where(missing, 1.0, position - b).astype(dtype)

@@ -1,12 +1,11 @@
-"""Recurrences over time and their gradients (back-propagation through time).
+"""RNN, LSTM and GRU recurrences, and backpropagation through time.
 
-Time comes first: what belongs to the steps is G (T, N, K H), the input's part x_t W + b of K gates' pre-activations.
-States are kept with the first one in front, h, c (T + 1, N, H). U (H, K H) carries the state over; gates stand side by
-side. `keep` (T, N, 1), or None for all, says which steps count: over the others the state passes unchanged.
+Arrays are time-major. G (T, N, K H) holds the input projections x_t W + b of K concatenated gates, and U (H, K H) the
+recurrent weights. States h and c have shape (T + 1, N, H) and start with the initial state. `keep` (T, N, 1) is an
+optional mask; masked steps leave the state unchanged.
 
-Only what depends on the step before is computed step by step, one product with U and few element-wise operations in
-memory that is reused; the products with the input and with the gradients of U and W are left to one call each over all
-steps (the caller's).
+Only the sequential part is computed here. The caller computes the input projections and the weight gradients with one
+matrix product each over all steps.
 """
 
 from __future__ import annotations
@@ -32,54 +31,55 @@ __all__ = [
 
 
 def rnn(G: Array, U: Array, h0: Array, keep: Array | None) -> Array:
-    """h_t = tanh(G_t + h_{t-1} U): h (T + 1, N, H) (Elman 1990)."""
-    h, a = _states(G, h0), np.empty_like(h0)
+    """Run h_t = tanh(G_t + h_{t-1} U) and return all states (T + 1, N, H) (Elman 1990)."""
+    h, a = _allocate_states(G, h0), np.empty_like(h0)
     for t in range(len(G)):
         matmul(h[t], U, a)
         a += G[t]
         np.tanh(a, out=h[t + 1])
-        _pass_over(keep, t, h)
+        _carry_masked_state(keep, t, h)
     return h
 
 
 def rnn_grad(h: Array, U: Array, dy: Array, dh: Array, keep: Array | None) -> tuple[Array, Array]:
-    """dy (T, N, H) of h_1.., dh (N, H) of the last one from elsewhere -> dG (T, N, H), dh of h_0."""
-    dG, back = 1 - h[1:] * h[1:], np.ascontiguousarray(U.T)
+    """Backpropagate output gradients dy (T, N, H) and the final state's gradient dh. Return dG and dh_0."""
+    dG, U_transposed = 1 - h[1:] * h[1:], np.ascontiguousarray(U.T)
     dh = dh.copy()
     for t in reversed(range(len(dG))):
         dh += dy[t]
-        carried = _held_back(keep, t, dh)
+        carried = _take_masked_grad(keep, t, dh)
         dG[t] *= dh
-        matmul(dG[t], back, dh)
-        _give_back(carried, dh)
+        matmul(dG[t], U_transposed, dh)
+        _restore_masked_grad(carried, dh)
     return dG, dh
 
 
 def lstm(G: Array, U: Array, h0: Array, c0: Array, keep: Array | None) -> tuple[Array, Array, Array]:
-    """With gates o, i, f = sigmoid, g = tanh of their slices, in this order, of G_t + h_{t-1} U,
+    """Run an LSTM. Return h and c (T + 1, N, H) and tanh(c_t) (T, N, H), and overwrite G with the gates.
 
-        c_t = f c_{t-1} + i g,   h_t = o tanh(c_t)
-
-    (Hochreiter & Schmidhuber 1997; Gers et al. 2000): h, c (T + 1, N, H) and tanh(c_1..) (T, N, H). The gates are
-    written over G, in place.
+    G_t + h_{t-1} U is split into the sigmoid gates o, i, f and the tanh gate g, in this order. Then c_t = f c_{t-1} + i
+    g and h_t = o tanh(c_t) (Hochreiter & Schmidhuber 1997; Gers et al. 2000).
     """
-    h, c, squashed = _states(G, h0), _states(G, c0), np.empty((len(G), *h0.shape), h0.dtype)
+    h, c, squashed = _allocate_states(G, h0), _allocate_states(G, c0), np.empty((len(G), *h0.shape), h0.dtype)
     a = np.empty((len(h0), U.shape[1]), h0.dtype)
     for t in range(len(G)):
         matmul(h[t], U, a)
         lstm_step(G[t], a, c[t], c[t + 1], squashed[t], h[t + 1])
-        _pass_over(keep, t, c)
-        _pass_over(keep, t, h)
+        _carry_masked_state(keep, t, c)
+        _carry_masked_state(keep, t, h)
     return h, c, squashed
 
 
 @dispatch_to("sparkdl.ops.fast.recurrent")
 def lstm_step(G: Array, a: Array, c: Array, new_c: Array, squashed: Array, h: Array) -> None:
-    """The gates of G + a (N, 4 H) over G; the next c, its tanh and the next h (N, H): all in place."""
+    """Run one LSTM step in place, given the input and recurrent projections G and a (N, 4 H).
+
+    Overwrites G with the gates, and writes `new_c`, `squashed` = tanh(new_c) and `h`, each (N, H).
+    """
     units = c.shape[1]
     G += a
     _sigmoid(G[:, : 3 * units])
-    o, i, f, g = _gates(G, units)
+    o, i, f, g = _split_gates(G, units)
     np.tanh(g, out=g)
     np.multiply(f, c, out=new_c)
     np.multiply(i, g, out=h)
@@ -91,29 +91,29 @@ def lstm_step(G: Array, a: Array, c: Array, new_c: Array, squashed: Array, h: Ar
 def lstm_grad(
     gates: Array, U: Array, c: Array, squashed: Array, dy: Array, dh: Array, dc: Array, keep: Array | None
 ) -> tuple[Array, Array, Array]:
-    """dy (T, N, H) of h_1.., dh, dc (N, H) of the last states from elsewhere -> dG (T, N, 4 H), dh, dc of h_0, c_0."""
-    dG, back = np.empty(gates.shape, gates.dtype), np.ascontiguousarray(U.T)
+    """Backpropagate dy (T, N, H) and the final states' gradients through an LSTM. Return dG, dh_0 and dc_0."""
+    dG, U_transposed = np.empty(gates.shape, gates.dtype), np.ascontiguousarray(U.T)
     dh, dc = dh.copy(), dc.copy()
     for t in reversed(range(len(dG))):
         dh += dy[t]
-        h_carried, c_carried = _held_back(keep, t, dh), _held_back(keep, t, dc)
+        h_carried, c_carried = _take_masked_grad(keep, t, dh), _take_masked_grad(keep, t, dc)
         lstm_step_grad(gates[t], c[t], squashed[t], dh, dc, dG[t])
-        matmul(dG[t], back, dh)
-        _give_back(h_carried, dh)
-        _give_back(c_carried, dc)
+        matmul(dG[t], U_transposed, dh)
+        _restore_masked_grad(h_carried, dh)
+        _restore_masked_grad(c_carried, dc)
     return dG, dh, dc
 
 
 @dispatch_to("sparkdl.ops.fast.recurrent")
 def lstm_step_grad(gates: Array, c: Array, squashed: Array, dh: Array, dc: Array, dG: Array) -> None:
-    """dG (N, 4 H) of one step, and dc (N, H) of the c before it in place of the one after, in place."""
+    """Backpropagate one LSTM step in place: write dG (N, 4 H) and move dc (N, H) to the previous step."""
     units = dh.shape[1]
-    more = squashed * squashed  # of h by c: o (1 - tanh(c)^2)
-    np.subtract(1, more, out=more)
-    more *= gates[:, :units]
-    more *= dh
-    dc += more
-    _lstm_slopes(gates, c, squashed, dG)
+    dc_from_h = squashed * squashed  # dh/dc = o (1 - tanh(c)^2)
+    np.subtract(1, dc_from_h, out=dc_from_h)
+    dc_from_h *= gates[:, :units]
+    dc_from_h *= dh
+    dc += dc_from_h
+    _lstm_gate_derivatives(gates, c, squashed, dG)
     step = dG.reshape(len(dh), 4, units)
     step[:, 0] *= dh
     step[:, 1:] *= dc[:, None]
@@ -121,31 +121,29 @@ def lstm_step_grad(gates: Array, c: Array, squashed: Array, dh: Array, dc: Array
 
 
 def gru(G: Array, U: Array, b: Array | None, h0: Array, keep: Array | None) -> tuple[Array, Array]:
-    """With gates r, z = sigmoid of their slices of G_t + h_{t-1} U, n = tanh(G_t + r q) and q = h_{t-1} U + b of n's,
+    """Run a GRU. Return h (T + 1, N, H) and q (T, N, H), and overwrite G with the gates r, z and n.
 
-        h_t = (1 - z) n + z h_{t-1}
-
-    (Cho et al. 2014, in the form where r acts after the product): h (T + 1, N, H) and q (T, N, H); b (H,) or None. The
-    gates r, z, n are written over G, in place.
+    r and z are sigmoids of their slices of G_t + h_{t-1} U. In the third slice, q = h_{t-1} U + b and n = tanh(G_t + r
+    q). Then h_t = (1 - z) n + z h_{t-1} (Cho et al. 2014, with the reset gate applied after the product).
     """
     units = h0.shape[1]
-    h, q = _states(G, h0), np.empty((len(G), *h0.shape), h0.dtype)
+    h, q = _allocate_states(G, h0), np.empty((len(G), *h0.shape), h0.dtype)
     a, bias = np.empty((len(h0), 3 * units), h0.dtype), np.zeros(units, h0.dtype) if b is None else b
     for t in range(len(G)):
         matmul(h[t], U, a)
         gru_step(G[t], a, bias, h[t], q[t], h[t + 1])
-        _pass_over(keep, t, h)
+        _carry_masked_state(keep, t, h)
     return h, q
 
 
 @dispatch_to("sparkdl.ops.fast.recurrent")
 def gru_step(G: Array, a: Array, b: Array, h: Array, q: Array, new_h: Array) -> None:
-    """The gates of G, a (N, 3 H) over G; q and the next h (N, H): all in place."""
+    """Run one GRU step in place: overwrite G (N, 3 H) with the gates, and write `q` and `new_h` (N, H)."""
     units = h.shape[1]
     sigmoids = G[:, : 2 * units]
     sigmoids += a[:, : 2 * units]
     _sigmoid(sigmoids)
-    r, z, n = _gates(G, units)
+    r, z, n = _split_gates(G, units)
     np.add(a[:, 2 * units :], b, out=q)
     np.multiply(r, q, out=new_h)
     n += new_h
@@ -158,28 +156,32 @@ def gru_step(G: Array, a: Array, b: Array, h: Array, q: Array, new_h: Array) -> 
 def gru_grad(
     gates: Array, U: Array, h: Array, q: Array, dy: Array, dh: Array, keep: Array | None
 ) -> tuple[Array, Array, Array]:
-    """dy (T, N, H) of h_1.., dh (N, H) of the last one from elsewhere -> dG (T, N, 3 H), dq (T, N, H), dh of h_0.
+    """Backpropagate dy (T, N, H) and the final state's gradient through a GRU. Return dG, dq and dh_0.
 
-    What reaches U is dG with the slice of n replaced by dq = r times it.
+    The gradient of the recurrent projection is dG (T, N, 3 H) with its third slice replaced by dq (T, N, H).
     """
     units = dh.shape[1]
     dG, dq = np.empty(gates.shape, gates.dtype), np.empty(q.shape, q.dtype)
-    dh, d, back = dh.copy(), np.empty((len(dh), 3 * units), dh.dtype), np.ascontiguousarray(U.T)
+    dh, d, U_transposed = dh.copy(), np.empty((len(dh), 3 * units), dh.dtype), np.ascontiguousarray(U.T)
     for t in reversed(range(len(dG))):
         dh += dy[t]
-        carried = _held_back(keep, t, dh)
+        carried = _take_masked_grad(keep, t, dh)
         gru_step_grad(gates[t], h[t], q[t], dh, dG[t], dq[t], d)
-        add_matmul(d, back, dh)
-        _give_back(carried, dh)
+        add_matmul(d, U_transposed, dh)
+        _restore_masked_grad(carried, dh)
     return dG, dq, dh
 
 
 @dispatch_to("sparkdl.ops.fast.recurrent")
 def gru_step_grad(gates: Array, h: Array, q: Array, dh: Array, dG: Array, dq: Array, d: Array) -> None:
-    """dG, d (N, 3 H), dq (N, H) of one step, and z dh in place of dh (N, H); d is what reaches U. All in place."""
+    """Backpropagate one GRU step in place.
+
+    Writes dG (N, 3 H), dq (N, H) and the recurrent projection's gradient d (N, 3 H), and multiplies dh by the update
+    gate.
+    """
     units = dh.shape[1]
-    r, z, n = _gates(gates, units)
-    dr, dz, dn = _gates(dG, units)
+    r, z, n = _split_gates(gates, units)
+    dr, dz, dn = _split_gates(dG, units)
     new = np.subtract(1, z, out=dq)
     np.multiply(n, n, out=dn)  # dh (1 - z) (1 - n^2)
     np.subtract(1, dn, out=dn)
@@ -197,25 +199,25 @@ def gru_step_grad(gates: Array, h: Array, q: Array, dh: Array, dG: Array, dq: Ar
     dh *= z
 
 
-def _states(G: Array, first: Array) -> Array:
+def _allocate_states(G: Array, first: Array) -> Array:
     states = np.empty((len(G) + 1, *first.shape), first.dtype)
     states[0] = first
     return states
 
 
-def _gates(a: Array, units: int) -> list[Array]:
-    """Views of the gates of a (..., K H)."""
+def _split_gates(a: Array, units: int) -> list[Array]:
+    """Split an array (..., K H) into K views, one per gate."""
     return [a[..., k : k + units] for k in range(0, a.shape[-1], units)]
 
 
-def _lstm_slopes(gates: Array, c: Array, squashed: Array, out: Array) -> None:
-    """What each pre-activation's gradient is a multiple of, into out (N, 4 H): of dh for o, of dc for i, f and g."""
+def _lstm_gate_derivatives(gates: Array, c: Array, squashed: Array, out: Array) -> None:
+    """Write the derivatives of h (for gate o) and c (for i, f, g) by each pre-activation to `out` (N, 4 H)."""
     units = squashed.shape[1]
-    _, i, _, g = _gates(gates, units)
+    _, i, _, g = _split_gates(gates, units)
     sigmoids = out[:, : 3 * units]
     np.subtract(1, gates[:, : 3 * units], out=sigmoids)
     sigmoids *= gates[:, : 3 * units]
-    to_o, to_i, to_f, to_g = _gates(out, units)
+    to_o, to_i, to_f, to_g = _split_gates(out, units)
     to_o *= squashed
     to_i *= g
     to_f *= c
@@ -225,7 +227,7 @@ def _lstm_slopes(gates: Array, c: Array, squashed: Array, out: Array) -> None:
 
 
 def _sigmoid(a: Array) -> None:
-    """1 / (1 + e^-a), in place; where e^-a overflows, 0."""
+    """Apply the sigmoid in place. Overflow of e^-a gives 0."""
     np.negative(a, out=a)
     with np.errstate(over="ignore"):
         np.exp(a, out=a)
@@ -233,14 +235,14 @@ def _sigmoid(a: Array) -> None:
     np.divide(1, a, out=a)
 
 
-def _pass_over(keep: Array | None, t: int, states: Array) -> None:
-    """Where step t does not count, put the state before it in place of the one after, in place."""
+def _carry_masked_state(keep: Array | None, t: int, states: Array) -> None:
+    """Carry the previous state forward for samples whose step t is masked, in place."""
     if keep is not None:
         np.copyto(states[t + 1], states[t], where=~keep[t])
 
 
-def _held_back(keep: Array | None, t: int, d: Array) -> Array | None:
-    """Move the gradient of rows whose step t does not count out of d, in place, and return it."""
+def _take_masked_grad(keep: Array | None, t: int, d: Array) -> Array | None:
+    """Zero the gradient `d` in place for samples whose step t is masked, and return the removed values."""
     if keep is None:
         return None
     carried: Array = np.where(keep[t], 0, d)
@@ -248,6 +250,6 @@ def _held_back(keep: Array | None, t: int, d: Array) -> Array | None:
     return carried
 
 
-def _give_back(carried: Array | None, d: Array) -> None:
+def _restore_masked_grad(carried: Array | None, d: Array) -> None:
     if carried is not None:
         d += carried

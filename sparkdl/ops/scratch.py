@@ -1,4 +1,4 @@
-"""Arrays for what a kernel needs only until it returns, in memory that each thread keeps for the next call."""
+"""Thread-local scratch buffers that kernels reuse between calls."""
 
 from __future__ import annotations
 
@@ -7,18 +7,19 @@ import threading
 from typing import Any
 
 import numpy as np
+from numpy.typing import DTypeLike
 
 __all__ = ["scratch"]
 
-_kept = threading.local()
+_buffers = threading.local()
 
 
-def scratch(name: str, shape: tuple[int, ...], dtype: Any) -> np.ndarray[Any, np.dtype[Any]]:
-    """An array of undefined contents, which the thread's next call with this name overwrites."""
+def scratch(name: str, shape: tuple[int, ...], dtype: DTypeLike) -> np.ndarray[Any, np.dtype[Any]]:
+    """Return an uninitialized array that stays valid until this thread requests the same name again."""
     size = math.prod(shape) * np.dtype(dtype).itemsize
-    buffer = getattr(_kept, name, None)
+    buffer = getattr(_buffers, name, None)
     if buffer is None or buffer.size < size:
         buffer = np.empty(size, np.uint8)
-        setattr(_kept, name, buffer)
-    found: np.ndarray[Any, np.dtype[Any]] = buffer[:size].view(dtype).reshape(shape)
-    return found
+        setattr(_buffers, name, buffer)
+    array: np.ndarray[Any, np.dtype[Any]] = buffer[:size].view(dtype).reshape(shape)
+    return array

@@ -1,4 +1,4 @@
-"""Softmax over the last axis, z (..., K), and its relatives. All are shifted by the row's maximum: none overflows."""
+"""Softmax and related functions over the last axis. Each subtracts the row maximum to avoid overflow."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ["cross_entropy", "log_softmax", "log_softmax_grad", "logsumexp", "sof
 
 
 def logsumexp(z: Array) -> Array:
-    """y = log sum_k e^z_k. z (..., K) -> y (...)."""
+    """Compute y = log sum_k e^z_k. z (..., K) -> y (...)."""
     top = z.max(axis=-1)
     y: Array = top + np.log(np.exp(z - top[..., None]).sum(axis=-1))
     return y
@@ -19,16 +19,16 @@ def logsumexp(z: Array) -> Array:
 
 @dispatch_to("sparkdl.ops.fast.softmax")
 def softmax(z: Array) -> Array:
-    """y_k = e^z_k / sum_j e^z_j. z, y (..., K)."""
+    """Compute y_k = e^z_k / sum_j e^z_j. z, y (..., K)."""
     y: Array = np.exp(z - z.max(axis=-1, keepdims=True))
     y /= y.sum(axis=-1, keepdims=True)
     return y
 
 
 def softmax_grad(y: Array, dy: Array) -> Array:
-    """dz = y (dy - <y, dy>), the product with the full Jacobian diag(y) - y y^T. y, dy, dz (..., K)."""
-    # A constant added to dy leaves dz unchanged. Taking dy's first entry off makes dz of a constant dy exactly 0,
-    # where rounding in sum(y) would otherwise leave a remainder.
+    """Compute dz = y (dy - <y, dy>), the product with the full Jacobian diag(y) - y y^T. y, dy, dz (..., K)."""
+    # dz is invariant to a constant shift of dy. Subtracting the first entry makes dz exactly 0 for a constant dy,
+    # despite rounding in sum(y).
     d = dy - dy[..., :1]
     dz: Array = y * (d - (y * d).sum(axis=-1, keepdims=True))
     return dz
@@ -36,24 +36,30 @@ def softmax_grad(y: Array, dy: Array) -> Array:
 
 @dispatch_to("sparkdl.ops.fast.softmax")
 def log_softmax(z: Array) -> Array:
-    """y_k = z_k - log sum_j e^z_j. z, y (..., K)."""
+    """Compute y_k = z_k - log sum_j e^z_j. z, y (..., K)."""
     y: Array = z - z.max(axis=-1, keepdims=True)
     y -= np.log(np.exp(y).sum(axis=-1, keepdims=True))
     return y
 
 
 def log_softmax_grad(y: Array, dy: Array) -> Array:
-    """dz = dy - e^y sum_k dy_k. y, dy, dz (..., K)."""
+    """Compute dz = dy - e^y sum_k dy_k. y, dy, dz (..., K)."""
     dz: Array = dy - np.exp(y) * dy.sum(axis=-1, keepdims=True)
     return dz
 
 
 @dispatch_to("sparkdl.ops.fast.softmax")
 def cross_entropy(z: Array, y: Array, a: Array, w: Array, u: Array | None) -> tuple[float, Array]:
-    """-sum_n (a_n log p_n,y_n + w_n sum_k u_k log p_nk), p = softmax(z), and its gradient by z.
+    """Return the summed softmax cross-entropy and its gradient dz (N, K).
 
-    z, dz (N, K), y (N,) in 0..K-1, float64 a, w (N,) and u (K,), None for zeros: dz = p sum_k q - q against the target
-    q_nk = a_n 1(k = y_n) + w_n u_k.
+    The target is q_nk = a_n 1(k = y_n) + w_n u_k. With p = softmax(z), the loss is -sum q log p and dz = p sum_k q - q.
+
+    Args:
+        z: Logits (N, K).
+        y: Class indices (N,).
+        a: Float64 weights (N,) of the true classes.
+        w: Float64 weights (N,) of the label smoothing term.
+        u: Float64 label smoothing mass per class (K,), or None for no smoothing.
     """
     at, log_p = np.arange(len(z)), log_softmax(z)
     loss, total = -float(a @ log_p[at, y]), a

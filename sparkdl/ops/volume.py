@@ -1,12 +1,12 @@
-"""Convolution over volumes and its two gradients, made of those over images.
+"""3-D convolution and its gradients, reduced to 2-D convolution.
 
-x (N, D, H, W, C), W (kd, kh, kw, C/groups, F), y (N, OD, OH, OW, F). An output slice sees kd slices of the input. With
-their channels side by side, kd C in all, they are one image, and the filters those of images:
+x (N, D, H, W, C), W (kd, kh, kw, C/groups, F), y (N, OD, OH, OW, F). Each output depth slice reads kd input slices.
+Stacking these along the channel axis gives one 2-D image with kd C channels:
 
     y[n, d] = conv2d([x[n, d*sd - front + i*dd] for i < kd], [W[i] for i < kd])
 
-so every algorithm for images serves volumes. The images are kd times as large as the input; they are made, and made
-again for the gradients, for a few samples at a time. `depth` is the window over the slices, as that over (D, 1).
+The stacked images are kd times larger than the input, so they are built for a few samples at a time and rebuilt for the
+gradients. `depth` is the window along the depth axis, expressed as a 2-D window over (D, 1).
 """
 
 from __future__ import annotations
@@ -22,36 +22,36 @@ from sparkdl.ops.window import Window, taps
 
 __all__ = ["conv3d", "conv3d_grad_data", "conv3d_grad_weights"]
 
-BLOCK_ELEMENTS = 1 << 23  # of the images made at once, unless one sample has more
+BLOCK_ELEMENTS = 1 << 23  # stacked elements per block; a block has at least one sample
 
 
 def conv3d(x: Array, W: Array, depth: Window, win: Window, groups: int = 1, b: Array | None = None) -> Array:
-    """x (N, D, H, W, C), W (kd, kh, kw, C/groups, F), b (F,) or None -> y (N, OD, OH, OW, F)."""
+    """Convolve volumes: x (N, D, H, W, C), W (kd, kh, kw, C/groups, F), b (F,) or None -> y (N, OD, OH, OW, F)."""
     slices, filters = depth.out_size((x.shape[1], 1))[0], _as_image_filters(W)
     y = np.empty((len(x), slices, *win.out_size((x.shape[2], x.shape[3])), W.shape[4]), W.dtype)
-    algorithm = _algorithm(x.shape, y, depth, win, groups)
-    for part in _samples(x.shape, slices * depth.kernel[0]):
-        images = _stacked(x[part], slices, depth, groups)
+    algorithm = _choose_algorithm(x.shape, y, depth, win, groups)
+    for part in _iter_batches(x.shape, slices * depth.kernel[0]):
+        images = _stack_slices(x[part], slices, depth, groups)
         y[part] = algorithm.forward(images, filters, win, groups, b).reshape(y[part].shape)
     return y
 
 
 def conv3d_grad_weights(x: Array, dy: Array, depth: Window, win: Window, groups: int = 1) -> Array:
-    """x (N, D, H, W, C), dy (N, OD, OH, OW, F) -> dW (kd, kh, kw, C/groups, F)."""
+    """Compute the filter gradient: x (N, D, H, W, C), dy (N, OD, OH, OW, F) -> dW (kd, kh, kw, C/groups, F)."""
     slices, (kd, _), c = dy.shape[1], depth.kernel, x.shape[4] // groups
     dW = np.zeros((*win.kernel, kd * c, dy.shape[4]), dy.dtype)
-    algorithm = _algorithm(x.shape, dy, depth, win, groups)
-    for part in _samples(x.shape, slices * kd):
-        dW += algorithm.grad_weights(_stacked(x[part], slices, depth, groups), _images(dy[part]), win, groups)
+    algorithm = _choose_algorithm(x.shape, dy, depth, win, groups)
+    for part in _iter_batches(x.shape, slices * kd):
+        dW += algorithm.grad_weights(_stack_slices(x[part], slices, depth, groups), _as_images(dy[part]), win, groups)
     return dW.reshape(*win.kernel, kd, c, dy.shape[4]).transpose(2, 0, 1, 3, 4)
 
 
 def conv3d_grad_data(dy: Array, W: Array, shape: Shape, depth: Window, win: Window, groups: int = 1) -> Array:
-    """dy (N, OD, OH, OW, F), W (kd, kh, kw, C/groups, F), shape = (D, H, W, C) -> dx (N, D, H, W, C)."""
+    """Compute the input gradient (N, *shape) from dy (N, OD, OH, OW, F) and W (kd, kh, kw, C/groups, F)."""
     dx, filters, slices = np.zeros((len(dy), *shape), W.dtype), _as_image_filters(W), dy.shape[1]
-    algorithm, size = _algorithm(dx.shape, dy, depth, win, groups), (shape[1], shape[2])
-    for part in _samples(dx.shape, slices * depth.kernel[0]):
-        images = algorithm.grad_data(_images(dy[part]), filters, size, win, groups)
+    algorithm, size = _choose_algorithm(dx.shape, dy, depth, win, groups), (shape[1], shape[2])
+    for part in _iter_batches(dx.shape, slices * depth.kernel[0]):
+        images = algorithm.grad_data(_as_images(dy[part]), filters, size, win, groups)
         target = _by_group(dx[part], groups)
         parts = images.reshape(len(target), slices, *size, groups, depth.kernel[0], shape[3] // groups)
         for tap in taps((shape[0], 1), (slices, 1), depth):
@@ -59,8 +59,8 @@ def conv3d_grad_data(dy: Array, W: Array, shape: Shape, depth: Window, win: Wind
     return dx
 
 
-def _stacked(x: Array, slices: int, depth: Window, groups: int) -> Array:
-    """x (n, D, H, W, C) -> (n OD, H, W, groups kd C/groups): the slices that each output slice sees, side by side."""
+def _stack_slices(x: Array, slices: int, depth: Window, groups: int) -> Array:
+    """Stack each output slice's input slices along the channels: (n, D, H, W, C) -> (n OD, H, W, kd C)."""
     n, size, height, width, c = x.shape
     images = np.zeros((n, slices, height, width, groups, depth.kernel[0], c // groups), x.dtype)
     for tap in taps((size, 1), (slices, 1), depth):
@@ -69,29 +69,29 @@ def _stacked(x: Array, slices: int, depth: Window, groups: int) -> Array:
 
 
 def _as_image_filters(W: Array) -> Array:
-    """(kd, kh, kw, C, F) -> (kh, kw, kd C, F)."""
+    """Merge the filters' depth axis into the channels: (kd, kh, kw, C, F) -> (kh, kw, kd C, F)."""
     kd, kh, kw, c, f = W.shape
     return np.ascontiguousarray(W.transpose(1, 2, 0, 3, 4)).reshape(kh, kw, kd * c, f)
 
 
 def _by_group(x: Array, groups: int) -> Array:
-    """(..., C) -> (..., groups, C/groups), a view."""
+    """Split the channels by group: (..., C) -> (..., groups, C/groups), a view."""
     return x.reshape(*x.shape[:-1], groups, x.shape[-1] // groups)
 
 
-def _images(y: Array) -> Array:
-    """(n, OD, OH, OW, F) -> (n OD, OH, OW, F)."""
+def _as_images(y: Array) -> Array:
+    """Merge the depth axis into the batch: (n, OD, OH, OW, F) -> (n OD, OH, OW, F)."""
     return y.reshape(y.shape[0] * y.shape[1], *y.shape[2:])
 
 
-def _algorithm(shape: Shape, y: Array, depth: Window, win: Window, groups: int) -> Algorithm:
-    """One for all blocks of x of this shape (N, D, H, W, C) and y (N, OD, OH, OW, F)."""
+def _choose_algorithm(shape: Shape, y: Array, depth: Window, win: Window, groups: int) -> Algorithm:
+    """Choose one 2-D convolution algorithm for all blocks of an input of `shape` (N, D, H, W, C)."""
     images = (shape[0] * y.shape[1], shape[2], shape[3], depth.kernel[0] * shape[4])
     return choose("auto", Problem(images, y.shape[4], win, groups, y.dtype.str))
 
 
-def _samples(shape: Shape, copies: int) -> Iterator[slice]:
-    """Samples (D, H, W, C) a few at a time, of each of which so many slices are made."""
+def _iter_batches(shape: Shape, copies: int) -> Iterator[slice]:
+    """Yield batch slices of bounded memory, given that each sample expands to `copies` depth slices."""
     step = max(1, BLOCK_ELEMENTS // max(1, copies * math.prod(shape[2:])))
     for start in range(0, shape[0], step):
         yield slice(start, start + step)

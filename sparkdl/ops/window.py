@@ -1,4 +1,4 @@
-"""Sliding windows over images: sizes, padding, and the blocks of pixels that convolution and pooling work through."""
+"""Sliding-window geometry for convolution and pooling: output sizes, padding and blocking."""
 
 from __future__ import annotations
 
@@ -36,7 +36,13 @@ Padding = str | int | Pair | Pads
 
 
 class Tap(NamedTuple):
-    """Element i * kw + j = `place` of every window: the outputs for which it lies on the input, and where it lies."""
+    """One position within a sliding window.
+
+    Attributes:
+        place: The position's flat index, i * kw + j.
+        out: Row and column slices of the outputs for which this position is not in the padding.
+        inside: The matching row and column slices of the input.
+    """
 
     place: int
     out: tuple[slice, slice]
@@ -44,9 +50,9 @@ class Tap(NamedTuple):
 
 
 class Window(NamedTuple):
-    """kernel (kh, kw) elements, `dilation` apart, moved by `stride` over an input that is wider by `pads`.
+    """The kernel size, stride, dilation and padding of a 2-D sliding window.
 
-    Output row h sees the input rows h * stride - top + i * dilation, i < kh; columns likewise. A negative pad crops.
+    Output row h reads the input rows h * stride - top + i * dilation, i < kh; columns likewise. A negative pad crops.
     """
 
     kernel: Pair
@@ -56,18 +62,18 @@ class Window(NamedTuple):
 
     @property
     def extent(self) -> Pair:
-        """Rows and columns from the first to the last element of one window."""
+        """The height and width that one window spans, including dilation."""
         (kh, kw), (dh, dw) = self.kernel, self.dilation
         return (kh - 1) * dh + 1, (kw - 1) * dw + 1
 
     def out_size(self, size: Pair) -> Pair:
-        """(H, W) -> (OH, OW) = floor((size + pads - extent) / stride) + 1; below 1 where no window fits."""
+        """Return the output size (OH, OW) for an input size (H, W). A value below 1 means that no window fits."""
         h, w = ((n + sum(p) - e) // s + 1 for n, p, e, s in zip(size, self.pads, self.extent, self.stride, strict=True))
         return h, w
 
 
 def pair(name: str, value: Any, least: int = 1) -> Pair:
-    """An integer or two of them, each at least `least`, as (over height, over width)."""
+    """Convert an integer or a pair to (height, width). Raise ValueError if either is below `least`."""
     try:
         first, second = value if isinstance(value, tuple | list) else (value, value)
         result = operator.index(first), operator.index(second)
@@ -79,7 +85,7 @@ def pair(name: str, value: Any, least: int = 1) -> Pair:
 
 
 def resolve_padding(padding: Padding, size: Pair, kernel: Pair, stride: Pair, dilation: Pair = (1, 1)) -> Pads:
-    """Padding as users write it, for an input `size` = (H, W) -> ((top, bottom), (left, right)).
+    """Convert a user's padding argument to ((top, bottom), (left, right)) for an input of size (H, W).
 
     "valid": none. "same": OH = ceil(H / stride), the odd element goes to the bottom and right (SAME_UPPER of ONNX,
     "SAME" of TensorFlow). p: on every side. (ph, pw): top and bottom, left and right.
@@ -87,7 +93,7 @@ def resolve_padding(padding: Padding, size: Pair, kernel: Pair, stride: Pair, di
     if padding == "valid":
         return (0, 0), (0, 0)
     if padding == "same":
-        rows, cols = (_same(*axis) for axis in zip(size, kernel, stride, dilation, strict=True))
+        rows, cols = (_same_padding(*axis) for axis in zip(size, kernel, stride, dilation, strict=True))
         return rows, cols
     sides: Any = padding
     try:
@@ -102,14 +108,14 @@ def resolve_padding(padding: Padding, size: Pair, kernel: Pair, stride: Pair, di
     return (ph, ph), (pw, pw)
 
 
-def _same(size: int, kernel: int, stride: int, dilation: int) -> Pair:
+def _same_padding(size: int, kernel: int, stride: int, dilation: int) -> Pair:
     out = -(-size // stride)
     total = max((out - 1) * stride + (kernel - 1) * dilation + 1 - size, 0)
     return total // 2, total - total // 2
 
 
 def blocks(shape: Shape, pixels: int) -> Iterator[Block]:
-    """Cuts an output (N, OH, OW, ...) into index pairs (images, rows) of about `pixels` pixels each.
+    """Split an output (N, OH, OW, ...) into (image slice, row slice) blocks of about `pixels` pixels.
 
     A block is several whole images or some rows of one, so its part of a C-ordered array is contiguous.
     """
@@ -121,9 +127,9 @@ def blocks(shape: Shape, pixels: int) -> Iterator[Block]:
 
 
 def patch(x: Array, block: Block, win: Window, width: int, fill: float = 0.0) -> Array:
-    """What a block of output rows, `width` pixels wide, sees of the padded x (N, H, W, C): (n, h, w, C).
+    """Return the padded input region (n, h, w, C) that an output block of `width` columns reads.
 
-    A view of x where the block needs no padding; only the block, never the whole batch, is copied where it does.
+    The result is a view of x if the block needs no padding. Otherwise only this region is copied.
     """
     images, rows = block
     (sh, sw), (eh, ew), ((top, _), (left, _)) = win.stride, win.extent, win.pads
@@ -143,7 +149,7 @@ def _clip(start: int, stop: int, size: int) -> Pair:
 
 
 def windows(seen: Array, win: Window) -> Array:
-    """What a block sees (n, h, w, C) -> its windows (n, oh, ow, kh, kw, C), a read-only view."""
+    """Return a read-only sliding-window view (n, oh, ow, kh, kw, C) of a padded patch (n, h, w, C)."""
     n, h, w, c = seen.shape
     (sh, sw), (dh, dw), (eh, ew) = win.stride, win.dilation, win.extent
     sn, sr, sc, se = seen.strides
@@ -152,19 +158,16 @@ def windows(seen: Array, win: Window) -> Array:
 
 
 def taps(size: Pair, out_size: Pair, win: Window) -> Iterator[Tap]:
-    """The elements of a window over an input (H, W) with outputs (OH, OW), in order: for all n, c
-
-    y[n, tap.out, c] sees x[n, tap.inside, c], two views of the same shape.
-    """
+    """Yield a `Tap` for each position in the window, such that y[:, tap.out] reads x[:, tap.inside]."""
     axes = zip(size, out_size, win.kernel, win.stride, win.dilation, win.pads, strict=True)
-    rows, cols = ([_span(n, out, i * d - p[0], s) for i in range(k)] for n, out, k, s, d, p in axes)
+    rows, cols = ([_valid_slices(n, out, i * d - p[0], s) for i in range(k)] for n, out, k, s, d, p in axes)
     for i, (row_out, row_in) in enumerate(rows):
         for j, (col_out, col_in) in enumerate(cols):
             yield Tap(i * win.kernel[1] + j, (row_out, col_out), (row_in, col_in))
 
 
-def _span(size: int, out: int, offset: int, stride: int) -> tuple[slice, slice]:
-    """The h < out with 0 <= h * stride + offset < size, and these positions."""
+def _valid_slices(size: int, out: int, offset: int, stride: int) -> tuple[slice, slice]:
+    """Return slices of the outputs h, and of their inputs h * stride + offset, for which the input is in range."""
     first = min(max(0, -(offset // stride)), out)
     count = max(0, min(out, (size - 1 - offset) // stride + 1) - first)
     start = first * stride + offset

@@ -1,4 +1,4 @@
-"""Update rules, schedules and clipping, over flat vectors."""
+"""Optimizers, learning rate schedules and gradient clipping, operating on flat parameter vectors."""
 
 from sparkdl.fields import Interval
 from sparkdl.optim.adagrad import AdaGrad

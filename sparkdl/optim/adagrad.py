@@ -1,4 +1,4 @@
-"""AdaGrad: rates that shrink with the gradients a weight has seen."""
+"""The AdaGrad optimizer."""
 
 from __future__ import annotations
 
@@ -16,9 +16,14 @@ __all__ = ["AdaGrad"]
 
 @dataclass(frozen=True)
 class AdaGrad(ElementwiseRule):
-    """Divides by the root of all squared gradients so far: G <- G + g^2; w <- w - lr g / (sqrt(G) + eps).
+    """AdaGrad, which scales each weight's step by its accumulated squared gradients (Duchi et al. 2011).
 
-    Duchi, Hazan and Singer 2011, the diagonal form. Decay is coupled unless `decoupled`.
+    The update is G <- G + g^2; w <- w - lr g / (sqrt(G) + eps). See `Rule` for weight decay and per-parameter options.
+
+    Args:
+        lr: Base learning rate.
+        eps: Added to the denominator for numerical stability.
+        decoupled: Apply weight decay to the weights directly instead of adding it to the gradient.
     """
 
     eps: float = field(default=1e-10, metadata=POSITIVE)

@@ -1,4 +1,4 @@
-"""Adam and its kin: steps from the first two moments of the gradient."""
+"""The Adam, AdamW and Nadam optimizers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = ["Adam", "AdamW", "Nadam", "adam_direction", "update_moments"]
 
 @dispatch_to("sparkdl.optim.fast")
 def update_moments(m: Array, v: Array, g: Array, s: Array, beta1: float, beta2: float) -> None:
-    """In place, m <- beta1 m + (1 - beta1) g and v <- beta2 v + (1 - beta2) g^2; s is scratch, g is kept."""
+    """Update m <- beta1 m + (1 - beta1) g and v <- beta2 v + (1 - beta2) g^2 in place. `s` is scratch."""
     np.multiply(g, 1.0 - beta1, out=s)
     m *= beta1
     m += s
@@ -44,7 +44,7 @@ def adam_direction(
 
 @dataclass(frozen=True)
 class _Adam(ElementwiseRule):
-    """Adam's step, whichever way its weights decay."""
+    """The update shared by Adam and AdamW, which differ only in weight decay."""
 
     lr: float = field(default=0.001, metadata=POSITIVE)
     beta1: float = field(default=0.9, metadata=FRACTION)
@@ -64,12 +64,24 @@ class _Adam(ElementwiseRule):
 
 @dataclass(frozen=True)
 class Adam(_Adam):
-    """The mean gradient over its root mean square: w <- w - lr mhat / (sqrt(vhat) + eps).
+    """The Adam optimizer (Kingma and Ba, arXiv:1412.6980).
 
-    m and v are running means of g and g^2, mhat and vhat the same corrected for their start at 0.
+    The update is w <- w - lr mhat / (sqrt(vhat) + eps), where mhat and vhat are bias-corrected moving averages of g and
+    g^2. Weight decay is added to the gradient; use `AdamW` for decoupled decay. See `Rule` for per-parameter options.
 
-    Kingma and Ba, arXiv:1412.6980; eps stands outside the root, after the correction. Decay is coupled: it passes
-    through the moments like any gradient. For decay of the weights themselves take AdamW.
+    Args:
+        lr: Base learning rate.
+        beta1: Decay rate of the first moment.
+        beta2: Decay rate of the second moment.
+        eps: Added to the denominator for numerical stability.
+
+    Example:
+        >>> import numpy as np
+        >>> optimizer, params = Adam(lr=0.1), np.zeros(2)
+        >>> state = optimizer.init(params)
+        >>> optimizer.step(params, np.array([3.0, -5.0]), state, optimizer.lr, segments=())
+        >>> params.round(3).tolist()
+        [-0.1, 0.1]
     """
 
     @property
@@ -79,9 +91,16 @@ class Adam(_Adam):
 
 @dataclass(frozen=True)
 class AdamW(_Adam):
-    """Adam with decoupled decay: w <- w - lr (mhat / (sqrt(vhat) + eps) + wd w).
+    """Adam with decoupled weight decay (Loshchilov and Hutter, arXiv:1711.05101).
 
-    Loshchilov and Hutter, arXiv:1711.05101.
+    The update is w <- w - lr (mhat / (sqrt(vhat) + eps) + weight_decay w). See `Rule` for per-parameter options.
+
+    Args:
+        lr: Base learning rate.
+        beta1: Decay rate of the first moment.
+        beta2: Decay rate of the second moment.
+        eps: Added to the denominator for numerical stability.
+        weight_decay: Strength of the weight decay.
     """
 
     weight_decay: float = field(default=0.01, kw_only=True, metadata=NON_NEGATIVE)
@@ -93,11 +112,18 @@ class AdamW(_Adam):
 
 @dataclass(frozen=True)
 class Nadam(ElementwiseRule):
-    """Adam with Nesterov's look ahead (Dozat 2016).
+    """Adam with Nesterov momentum (Dozat 2016).
 
-    w <- w - lr (mu_{t+1} m / (1 - M_{t+1}) + (1 - mu_t) g / (1 - M_t)) / (sqrt(vhat) + eps), where
-    mu_t = beta1 (1 - 0.96^(t/250) / 2) warms the momentum up and M_t = mu_1 ... mu_t. Decay is coupled unless
-    `decoupled`.
+    The update is w <- w - lr (mu_{t+1} m / (1 - M_{t+1}) + (1 - mu_t) g / (1 - M_t)) / (sqrt(vhat) + eps), with the
+    momentum schedule mu_t = beta1 (1 - 0.96^(t/250) / 2) and M_t = mu_1 ... mu_t. See `Rule` for weight decay and
+    per-parameter options.
+
+    Args:
+        lr: Base learning rate.
+        beta1: Decay rate of the first moment.
+        beta2: Decay rate of the second moment.
+        eps: Added to the denominator for numerical stability.
+        decoupled: Apply weight decay to the weights directly instead of adding it to the gradient.
     """
 
     lr: float = field(default=0.002, metadata=POSITIVE)
@@ -114,9 +140,9 @@ class Nadam(ElementwiseRule):
         m, v = slots["m"], slots["v"]
         update_moments(m, v, g, s, self.beta1, self.beta2)
         c = math.sqrt(1.0 - self.beta2**t)
-        of_m, of_g = _lookahead(self.beta1, t)
-        np.multiply(m, lr * c * of_m, out=s)
-        g *= lr * c * of_g
+        m_weight, g_weight = _nadam_coefficients(self.beta1, t)
+        np.multiply(m, lr * c * m_weight, out=s)
+        g *= lr * c * g_weight
         g += s
         np.sqrt(v, out=s)
         s += self.eps * c
@@ -125,12 +151,12 @@ class Nadam(ElementwiseRule):
 
 
 @lru_cache(maxsize=16)
-def _lookahead(beta1: float, t: int) -> tuple[float, float]:
-    """Nadam's weights of m and g in update t: mu_{t+1} / (1 - M_{t+1}) and (1 - mu_t) / (1 - M_t)."""
+def _nadam_coefficients(beta1: float, t: int) -> tuple[float, float]:
+    """Return Nadam's coefficients of the first moment and of the gradient at step t."""
 
     def mu(i: int) -> float:
         return beta1 * (1.0 - 0.5 * math.pow(0.96, i / 250))
 
-    # Early mu are close to beta1 / 2: from the 64th factor on, 1 - M_t is 1 to the last bit.
+    # Early factors are about beta1 / 2, so 1 - M_t rounds to 1 after 64 of them.
     product = math.prod(mu(i) for i in range(1, min(t, 64) + 1))
     return mu(t + 1) / (1.0 - product * mu(t + 1)), (1.0 - mu(t)) / (1.0 - product)

@@ -1,4 +1,4 @@
-"""The contract of an optimizer: an update rule over flat vectors that knows neither layers nor communication."""
+"""The optimizer interface: an update on flat vectors, independent of layers and communication."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ State = dict[str, Array]
 
 
 class Segment(Protocol):
-    """One named parameter's place in the vector; `nn.layout.Segment` is one. Rules per tensor (decay, trust) use it."""
+    """The name, index range and shape of one parameter tensor within the flat parameter vector."""
 
     @property
     def name(self) -> str: ...
@@ -27,21 +27,33 @@ class Segment(Protocol):
 
 
 class Optimizer(ABC):
-    """An update rule. Subclasses are frozen dataclasses of hyper-parameters and are final; state is explicit.
+    """Base class of optimizers. Subclasses are frozen dataclasses of hyperparameters; state is kept outside.
 
-    `lr` is the base rate, which a schedule multiplies.
+    Attributes:
+        lr: The base learning rate, which the schedule's factor multiplies.
     """
 
     lr: float
 
     @abstractmethod
     def init(self, params: Array) -> State:
-        """Zeroed slots for a vector like params (its dtype and size), and the step counter `t` (int64, shape (1,))."""
+        """Create the initial optimizer state.
+
+        Args:
+            params: The flat parameter vector, which determines the size and dtype of the state.
+
+        Returns:
+            Zeroed state vectors by name, plus the step counter "t" (int64, shape (1,)).
+        """
 
     @abstractmethod
     def step(self, params: Array, grad: Array, state: State, lr: float, segments: Sequence[Segment]) -> None:
-        """Update params and state in place from the mean gradient; grad may be overwritten.
+        """Update the parameters and the optimizer state in place.
 
-        params, grad (num_trainable,); lr is the schedule's value for this step; segments are the tensors' places in
-        them.
+        Args:
+            params: Trainable parameters (n,).
+            grad: Mean gradient (n,). May be overwritten.
+            state: The state created by `init`.
+            lr: Learning rate for this step, after the schedule.
+            segments: The position of each parameter tensor in `params`.
         """

@@ -1,4 +1,4 @@
-"""Walking a long vector: block by block for the cache, tensor by tensor for the rules that look at one."""
+"""Iteration over a flat parameter vector, in cache-sized blocks or by tensor."""
 
 from __future__ import annotations
 
@@ -12,13 +12,20 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.optim.base import Segment
 
-__all__ = ["BLOCK", "Span", "block_slices", "norm", "runs", "scratch_for", "tensors"]
+__all__ = ["BLOCK", "Span", "block_slices", "iter_tensor_spans", "merge_spans", "norm", "scratch_for"]
 
-BLOCK = 32768  # elements: weights, gradient, two slots and scratch of one block fit a second-level cache
+BLOCK = 32768  # elements; a block's weights, gradient, two state vectors and scratch fit the L2 cache
 
 
 class Span(NamedTuple):
-    """A stretch of the vector, whether it is excluded from decay and trust, and the factor of its rate."""
+    """A range of the flat parameter vector with uniform optimizer options.
+
+    Attributes:
+        start: First index.
+        stop: One past the last index.
+        excluded: Whether the range is exempt from weight decay and trust ratios.
+        rate: Learning rate multiplier.
+    """
 
     start: int
     stop: int
@@ -27,25 +34,25 @@ class Span(NamedTuple):
 
 
 def block_slices(start: int, stop: int) -> Iterator[slice]:
-    """start..stop in slices of at most BLOCK."""
+    """Split the range start..stop into slices of at most BLOCK elements."""
     for at in range(start, stop, BLOCK):
         yield slice(at, min(at + BLOCK, stop))
 
 
 def scratch_for(vec: Array) -> Array:
-    """One block's worth of memory of the vector's dtype."""
+    """Allocate a scratch buffer for one block of `vec`."""
     return np.empty(min(BLOCK, vec.size), vec.dtype)
 
 
-def tensors(
+def iter_tensor_spans(
     size: int,
     segments: Iterable[Segment],
     excluded: Callable[[Segment], bool],
     rate: Callable[[Segment], float] = lambda segment: 1.0,
 ) -> Iterator[Span]:
-    """The first `size` entries cut at the segments, which come in ascending order.
+    """Yield one span per parameter tensor within the first `size` elements. `segments` must be sorted.
 
-    Segments past the end (buffers) are left out; entries that no segment covers form a tensor that is not excluded.
+    Segments beyond `size`, such as buffers, are skipped. A gap between segments becomes a span with default options.
     """
     at = 0
     for s in segments:
@@ -59,16 +66,23 @@ def tensors(
         yield Span(at, size, False)
 
 
-def runs(spans: Iterable[Span]) -> Iterator[Span]:
-    """Neighbours that are treated alike, joined."""
-    for alike, group in groupby(spans, key=lambda span: span[2:]):
+def merge_spans(spans: Iterable[Span]) -> Iterator[Span]:
+    """Merge adjacent spans that have the same options."""
+    for options, group in groupby(spans, key=lambda span: span[2:]):
         joined: Sequence[Span] = tuple(group)
-        yield Span(joined[0].start, joined[-1].stop, *alike)
+        yield Span(joined[0].start, joined[-1].stop, *options)
 
 
 def norm(vec: Array) -> float:
-    """Euclidean norm of vec (n,), summed in float64; inf or NaN where vec holds one, inf where the squares overflow."""
-    # Not a BLAS dot product: its bits depend on processor and threads, and replicas must clip alike.
+    """Compute the Euclidean norm in float64, with the same rounding on every CPU.
+
+    Args:
+        vec: A vector (n,).
+
+    Returns:
+        The norm. It is not finite if `vec` contains inf or NaN, or if the squares overflow.
+    """
+    # A BLAS dot product rounds differently by CPU and thread count, but all replicas must clip identically.
     squares, total = np.empty(min(BLOCK, vec.size), np.float64), 0.0
     with np.errstate(over="ignore"):
         for at in block_slices(0, vec.size):

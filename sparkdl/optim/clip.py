@@ -17,27 +17,40 @@ __all__ = ["Clip", "clip_by_norm", "clip_by_value", "norm"]
 
 
 def clip_by_value(grad: Array, limit: float) -> None:
-    """Hold every entry of grad (n,) within [-limit, limit], in place; NaN stays NaN."""
+    """Clamp every gradient element to [-limit, limit], in place.
+
+    Args:
+        grad: Flat gradient (n,). NaN elements are left unchanged.
+        limit: Maximum absolute value.
+    """
     np.clip(grad, -limit, limit, out=grad)
 
 
-def clip_by_norm(grad: Array, max_norm: float, found: float | None = None) -> float:
-    """Scale grad (n,) down to the Euclidean norm max_norm, in place, where it is longer; returns the norm it had.
+def clip_by_norm(grad: Array, max_norm: float, current_norm: float | None = None) -> float:
+    """Scale a gradient in place so that its norm is at most `max_norm` (Pascanu et al., arXiv:1211.5063).
 
-    found: that norm, where it is known.
+    Args:
+        grad: Flat gradient (n,). It is left unchanged if its norm is not finite, so the caller can skip the step.
+        max_norm: Maximum Euclidean norm.
+        current_norm: The gradient's norm, if it is already known.
 
-    Over all parameters at once (Pascanu et al., arXiv:1211.5063). A gradient whose norm is not finite is left as it is:
-    the caller sees the inf or NaN and skips the step.
+    Returns:
+        The norm before clipping.
     """
-    found = norm(grad) if found is None else found
-    if max_norm < found < math.inf:
-        grad *= max_norm / found
-    return found
+    current_norm = norm(grad) if current_norm is None else current_norm
+    if max_norm < current_norm < math.inf:
+        grad *= max_norm / current_norm
+    return current_norm
 
 
 @dataclass(frozen=True)
 class Clip:
-    """Clipping by `value` and by global `norm`, in this order; None leaves one out."""
+    """Gradient clipping settings. Clipping by value is applied before clipping by norm.
+
+    Args:
+        value: Maximum absolute value of each element, or None for no limit.
+        norm: Maximum global Euclidean norm, or None for no limit.
+    """
 
     value: float | None = field(default=None, metadata=POSITIVE)
     norm: float | None = field(default=None, metadata=POSITIVE)
@@ -46,14 +59,19 @@ class Clip:
         check_fields(self)
 
     def apply(self, grad: Array, norm_of: Callable[[Array], float] = blocks.norm) -> float:
-        """Clip grad (n,) in place; returns the norm it had. A gradient whose norm is not finite is left as it is.
+        """Clip a gradient in place, unless its norm is not finite.
 
-        norm_of: finds the norm where grad is a part of a gradient, whose other parts are elsewhere.
+        Args:
+            grad: Flat gradient (n,).
+            norm_of: Computes the global norm. Override it if `grad` is one shard of the gradient.
+
+        Returns:
+            The norm before clipping.
         """
-        found = norm_of(grad)
-        if math.isfinite(found):
+        current_norm = norm_of(grad)
+        if math.isfinite(current_norm):
             if self.value is not None:
                 clip_by_value(grad, self.value)
             if self.norm is not None:
-                clip_by_norm(grad, self.norm, found if self.value is None else norm_of(grad))
-        return found
+                clip_by_norm(grad, self.norm, current_norm if self.value is None else norm_of(grad))
+        return current_norm

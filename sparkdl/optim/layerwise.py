@@ -1,4 +1,4 @@
-"""LARS and LAMB: rates scaled per tensor, for very large batches."""
+"""The LARS and LAMB optimizers, which adapt the learning rate per tensor for very large batches."""
 
 from __future__ import annotations
 
@@ -11,19 +11,25 @@ from sparkdl._typing import Array
 from sparkdl.fields import FRACTION, NON_NEGATIVE, POSITIVE
 from sparkdl.optim.adam import adam_direction, update_moments
 from sparkdl.optim.base import Segment, State
-from sparkdl.optim.blocks import block_slices, norm, scratch_for, tensors
-from sparkdl.optim.rule import Rule, tick
+from sparkdl.optim.blocks import block_slices, iter_tensor_spans, norm, scratch_for
+from sparkdl.optim.rule import Rule, increment_step
 
 __all__ = ["LAMB", "LARS"]
 
 
 @dataclass(frozen=True)
 class LARS(Rule):
-    """SGD with a rate per tensor: velocity <- momentum velocity + r (g + wd w); w <- w - lr velocity.
+    """SGD with layer-wise adaptive rate scaling (You et al., arXiv:1708.03888).
 
-    r = trust |w| / (|g| + wd |w|), or 1 where |w| or |g| is 0. Excluded tensors (see Rule) have r = 1 and no decay,
-    which is SGD. You et al., arXiv:1708.03888, put lr inside the velocity; outside it, as here and in SGD, is the same
-    while lr is constant.
+    The update is velocity <- momentum velocity + r (g + wd w); w <- w - lr velocity. The trust ratio is r = trust
+    norm(w) / (norm(g) + wd norm(w)), or 1 if either norm is 0. Excluded tensors (see `Rule`) get plain SGD. The paper
+    puts lr inside the velocity, which is equivalent for a constant lr.
+
+    Args:
+        lr: Base learning rate.
+        momentum: Momentum factor.
+        trust: Trust coefficient.
+        weight_decay: Strength of the weight decay, wd.
     """
 
     lr: float = field(default=0.1, metadata=POSITIVE)
@@ -37,11 +43,15 @@ class LARS(Rule):
 
     def step(self, params: Array, grad: Array, state: State, lr: float, segments: Sequence[Segment]) -> None:
         assert params.shape == grad.shape, (params.shape, grad.shape)
-        tick(state)
+        increment_step(state)
         lr, scratch, velocity = float(lr), scratch_for(params), state["velocity"]
-        for span in tensors(params.size, segments, self.excludes, self.rate_of):
+        for span in iter_tensor_spans(params.size, segments, self.excludes, self.rate_of):
             decay = 0.0 if span.excluded else self.weight_decay
-            ratio = 1.0 if span.excluded else self._ratio(params[span.start : span.stop], grad[span.start : span.stop])
+            ratio = (
+                1.0
+                if span.excluded
+                else self._trust_ratio(params[span.start : span.stop], grad[span.start : span.stop])
+            )
             for at in block_slices(span.start, span.stop):
                 w, g, v, s = params[at], grad[at], velocity[at], scratch[: at.stop - at.start]
                 _add_scaled(g, w, decay, s)
@@ -50,17 +60,24 @@ class LARS(Rule):
                 v += g
                 _add_scaled(w, v, -lr * span.rate, s)
 
-    def _ratio(self, w: Array, g: Array) -> float:
+    def _trust_ratio(self, w: Array, g: Array) -> float:
         w_norm, g_norm = norm(w), norm(g)
         return self.trust * w_norm / (g_norm + self.weight_decay * w_norm) if w_norm > 0 and g_norm > 0 else 1.0
 
 
 @dataclass(frozen=True)
 class LAMB(Rule):
-    """Adam with a rate per tensor: w <- w - lr (|w| / |r|) r, where r = mhat / (sqrt(vhat) + eps) + wd w.
+    """Adam with a layer-wise trust ratio (You et al., arXiv:1904.00962).
 
-    The ratio is 1 where |w| or |r| is 0. Excluded tensors (see Rule) have ratio 1 and no decay, which is Adam.
-    You et al., arXiv:1904.00962.
+    The update is w <- w - lr (norm(w) / norm(r)) r, where r = mhat / (sqrt(vhat) + eps) + weight_decay w. The ratio is
+    1 if either norm is 0. Excluded tensors (see `Rule`) get plain Adam.
+
+    Args:
+        lr: Base learning rate.
+        beta1: Decay rate of the first moment.
+        beta2: Decay rate of the second moment.
+        eps: Added to the denominator for numerical stability.
+        weight_decay: Strength of the weight decay.
     """
 
     lr: float = field(default=0.001, metadata=POSITIVE)
@@ -75,26 +92,26 @@ class LAMB(Rule):
 
     def step(self, params: Array, grad: Array, state: State, lr: float, segments: Sequence[Segment]) -> None:
         assert params.shape == grad.shape, (params.shape, grad.shape)
-        t, lr, scratch = tick(state), float(lr), scratch_for(params)
-        for span in tensors(params.size, segments, self.excludes, self.rate_of):
+        t, lr, scratch = increment_step(state), float(lr), scratch_for(params)
+        for span in iter_tensor_spans(params.size, segments, self.excludes, self.rate_of):
             decay = 0.0 if span.excluded else self.weight_decay
             for at in block_slices(span.start, span.stop):
                 m, v, w, r, s = state["m"][at], state["v"][at], params[at], grad[at], scratch[: at.stop - at.start]
                 update_moments(m, v, r, s, self.beta1, self.beta2)
-                adam_direction(m, v, r, t, self.beta1, self.beta2, self.eps, 1.0)  # r takes the gradient's place
+                adam_direction(m, v, r, t, self.beta1, self.beta2, self.eps, 1.0)  # overwrites the gradient
                 _add_scaled(r, w, decay, s)
-            ratio = 1.0 if span.excluded else _ratio(params[span.start : span.stop], grad[span.start : span.stop])
+            ratio = 1.0 if span.excluded else _trust_ratio(params[span.start : span.stop], grad[span.start : span.stop])
             for at in block_slices(span.start, span.stop):
                 _add_scaled(params[at], grad[at], -lr * span.rate * ratio, scratch[: at.stop - at.start])
 
 
-def _ratio(w: Array, r: Array) -> float:
+def _trust_ratio(w: Array, r: Array) -> float:
     w_norm, r_norm = norm(w), norm(r)
     return w_norm / r_norm if w_norm > 0 and r_norm > 0 else 1.0
 
 
 def _add_scaled(y: Array, x: Array, a: float, s: Array) -> None:
-    """Add a x to y, in place; s is scratch."""
+    """Compute y += a * x in place, using `s` as scratch."""
     if a:
         np.multiply(x, a, out=s)
         y += s

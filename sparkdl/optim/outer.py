@@ -1,8 +1,7 @@
-"""Outer optimizers: how model averaging turns the average of a round into the next weights.
+"""Outer optimizers, which compute the next shared weights after each round of model averaging.
 
-In a round each worker takes H local steps from x, which all share, to its own x_i. At its end the mean
-xbar = sum n_i x_i / sum n_i, of workers weighted by their samples, goes into `OuterOptimizer.step`, which gives the
-next x. Elastic averaging has no shared x: workers keep their own, and a centre follows them (`Elastic`).
+In a round, each worker takes local steps from the shared weights x to its own x_i. The sample-weighted mean xbar of the
+x_i is then passed to `OuterOptimizer.step`. With `Elastic`, workers keep their own weights and a center follows them.
 """
 
 from __future__ import annotations
@@ -22,7 +21,10 @@ __all__ = ["BMUF", "OUTER", "Average", "DiLoCo", "Elastic", "OuterOptimizer", "S
 
 
 class OuterOptimizer(ABC):
-    """A rule for the shared weights. Subclasses are frozen dataclasses and final; state is explicit."""
+    """Base class of the update applied to the shared weights after a round of model averaging.
+
+    Subclasses are frozen dataclasses that implement `move` and name their state vectors in `slots`.
+    """
 
     slots: ClassVar[tuple[str, ...]] = ()
 
@@ -30,13 +32,25 @@ class OuterOptimizer(ABC):
         check_fields(self)
 
     def init(self, params: Array) -> State:
-        """Zeroed vectors like params (n,), and the count of rounds `t` (int64, shape (1,))."""
+        """Create the initial outer optimizer state.
+
+        Args:
+            params: The shared weights (n,).
+
+        Returns:
+            Zeroed state vectors by name, plus the round counter "t" (int64, shape (1,)).
+        """
         return {name: np.zeros_like(params) for name in self.slots} | {"t": np.zeros(1, np.int64)}
 
     def step(self, params: Array, mean: Array, state: State, lr: float, workers: int) -> None:
-        """Move params (n,), what the workers started from, in place, given the mean (n,) of where they got to.
+        """Update the shared weights and the state in place at the end of a round.
 
-        lr is the rate of the local steps; state changes too, mean is used up.
+        Args:
+            params: The weights (n,) that the workers started the round with.
+            mean: The average (n,) of the workers' weights after the round. May be overwritten.
+            state: The state created by `init`.
+            lr: Learning rate of the local steps.
+            workers: Number of workers.
         """
         assert params.shape == mean.shape, (params.shape, mean.shape)
         state["t"] += 1
@@ -44,12 +58,12 @@ class OuterOptimizer(ABC):
 
     @abstractmethod
     def move(self, params: Array, mean: Array, state: State, lr: float, workers: int) -> None:
-        """The rule itself."""
+        """Apply the subclass's update formula in place. Takes the same arguments as `step`."""
 
 
 @dataclass(frozen=True)
 class Average(OuterOptimizer):
-    """Plain averaging, x <- xbar: local SGD, and with a single round one-shot averaging."""
+    """Use the workers' average as the next shared weights, as in local SGD."""
 
     def move(self, params: Array, mean: Array, state: State, lr: float, workers: int) -> None:
         params[...] = mean
@@ -57,10 +71,14 @@ class Average(OuterOptimizer):
 
 @dataclass(frozen=True)
 class SlowMo(OuterOptimizer):
-    """Momentum over the rounds, in units of the local gradient: u <- beta u + (x - xbar) / lr; x <- x - alpha lr u.
+    """Slow momentum across averaging rounds (Wang et al. 2020, arXiv:1910.00643).
 
-    With beta 0 and alpha 1 it is plain averaging. The division lets u outlive a change of the rate. (Wang et al. 2020,
-    arXiv:1910.00643.)
+    With shared weights x and worker average xbar: u <- beta u + (x - xbar) / lr; x <- x - alpha lr u. Dividing by the
+    local learning rate keeps u valid when that rate changes. beta = 0 and alpha = 1 give plain averaging.
+
+    Args:
+        beta: Outer momentum factor.
+        alpha: Outer learning rate.
     """
 
     slots: ClassVar[tuple[str, ...]] = ("velocity",)
@@ -79,11 +97,14 @@ class SlowMo(OuterOptimizer):
 
 @dataclass(frozen=True)
 class BMUF(OuterOptimizer):
-    """Blockwise model-update filtering: v <- mu v + zeta (x - xbar); x <- x - v, momentum over the rounds.
+    """Blockwise model-update filtering, a momentum across averaging rounds (Chen and Huo 2016).
 
-    mu is `momentum`, by default 1 - 1 / P for P workers: x - xbar is then the P-th part of what all workers moved
-    together, and the momentum restores in time what the mean took away. DiLoCo with lr zeta is its Nesterov variant.
-    (Chen, Huo 2016.)
+    With shared weights x and worker average xbar: v <- momentum v + zeta (x - xbar); x <- x - v. `DiLoCo` is the
+    Nesterov variant.
+
+    Args:
+        momentum: Block momentum. Defaults to 1 - 1 / workers, which over time undoes the division in the average.
+        zeta: Block learning rate.
     """
 
     slots: ClassVar[tuple[str, ...]] = ("velocity",)
@@ -102,10 +123,14 @@ class BMUF(OuterOptimizer):
 
 @dataclass(frozen=True)
 class DiLoCo(OuterOptimizer):
-    """Nesterov SGD on the delta d = x - xbar: v <- momentum v + d; x <- x - lr (d + momentum v).
+    """Nesterov SGD on each averaging round's weight change (Douillard et al. 2023, arXiv:2311.08105).
 
-    With lr 1 and momentum 0 it is plain averaging. Made for hundreds of local AdamW steps a round. (Douillard
-    et al. 2023, arXiv:2311.08105.)
+    With d = shared weights x - worker average: v <- momentum v + d; x <- x - lr (d + momentum v). It is designed for
+    hundreds of local AdamW steps per round. lr = 1 and momentum = 0 give plain averaging.
+
+    Args:
+        lr: Outer learning rate.
+        momentum: Outer momentum factor.
     """
 
     slots: ClassVar[tuple[str, ...]] = ("velocity",)
@@ -122,16 +147,18 @@ class DiLoCo(OuterOptimizer):
 
 
 OUTER: dict[str, type[OuterOptimizer]] = {"average": Average, "slowmo": SlowMo, "bmuf": BMUF, "diloco": DiLoCo}
-"""The names under which a configuration finds outer optimizers."""
+"""Outer optimizer classes by configuration name."""
 
 
 @dataclass(frozen=True)
 class Elastic:
-    """Elastic averaging: x_i <- x_i - alpha (x_i - c); c <- c + alpha sum_i (x_i - c), from the same time's values.
+    """Elastic averaging (EASGD; Zhang et al. 2015, arXiv:1412.6651).
 
-    Workers keep weights of their own, tied to a centre c, which is the result. alpha is by default 0.9 / P for P
-    workers. sum_i x_i + c stays. EASGD has plain local steps; with local Nesterov momentum it is EAMSGD. (Zhang et al.
-    2015, arXiv:1412.6651.)
+    Each worker keeps its own weights x_i, coupled to a center c that becomes the trained model. Simultaneously, x_i <-
+    x_i - alpha (x_i - c) and c <- c + alpha sum_i (x_i - c). With local Nesterov momentum this is EAMSGD.
+
+    Args:
+        alpha: Coupling strength. Defaults to 0.9 / workers.
     """
 
     alpha: float | None = field(default=None, metadata={"within": Interval(0, 1, "()")})
@@ -140,10 +167,18 @@ class Elastic:
         check_fields(self)
 
     def pull(self, params: Array, centre: Array, workers: int) -> Array:
-        """Move a worker's params (n,) towards centre (n,), in place; returns what the centre is to gain from it (n,).
+        """Move one worker's weights toward the center, in place.
 
-        When all workers have moved, the sum of what they returned is added to the centre. Errors: ValueError for an
-        alpha with which the centre would overshoot ever further: alpha (P + 1) must be below 2.
+        Args:
+            params: The worker's weights (n,).
+            centre: The center's weights (n,).
+            workers: Number of workers.
+
+        Returns:
+            This worker's contribution (n,). The caller adds the contributions of all workers to the center.
+
+        Raises:
+            ValueError: If alpha * (workers + 1) >= 2, which makes the center diverge.
         """
         alpha = 0.9 / workers if self.alpha is None else self.alpha
         if alpha * (workers + 1) >= 2:

@@ -1,4 +1,4 @@
-"""The names under which a configuration finds optimizers and schedules."""
+"""Optimizer and schedule classes by configuration name."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ OPTIMIZERS: dict[str, type[Optimizer]] = {
     "lamb": LAMB,
 }
 
-# WarmUp has no name: it stands before any of these.
+# WarmUp is not listed, because it wraps one of these schedules.
 SCHEDULES: dict[str, type[Schedule]] = {
     "constant": ConstantRate,
     "step": StepDecay,

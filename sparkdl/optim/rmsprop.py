@@ -1,4 +1,4 @@
-"""RMSProp: the gradient over its recent root mean square."""
+"""The RMSProp optimizer."""
 
 from __future__ import annotations
 
@@ -16,15 +16,19 @@ __all__ = ["RMSProp"]
 
 @dataclass(frozen=True)
 class RMSProp(ElementwiseRule):
-    """Divides by the recent root mean square: v <- rho v + (1 - rho) g^2; d = g / (sqrt(v) + eps); w <- w - lr d.
+    """RMSProp, which divides the gradient by its recent root mean square (Tieleman and Hinton 2012).
 
-    Tieleman and Hinton 2012. With momentum: velocity <- momentum velocity + d; w <- w - lr velocity.
+    The update is v <- rho v + (1 - rho) g^2; d = g / (sqrt(v) + eps); velocity <- momentum velocity + d; w <- w - lr
+    velocity. See `Rule` for weight decay and per-parameter options.
 
-    `centered` (Graves, arXiv:1308.0850) divides by the deviation from the mean gradient m instead: v is then the
-    running variance. It is updated as such, v <- rho (v + (1 - rho) (g - m)^2), and so can never turn negative by
-    rounding as mean square minus squared mean does. Where a gradient never changes, v tends to 0 and d to g / eps.
-
-    Decay is coupled unless `decoupled`.
+    Args:
+        lr: Base learning rate.
+        rho: Decay rate of the moving average.
+        momentum: Momentum factor.
+        centered: Use the variance around the mean gradient m (Graves, arXiv:1308.0850). It is updated as v <- rho (v +
+            (1 - rho) (g - m)^2), which cannot round below 0. For a constant gradient, d tends to g / eps.
+        eps: Added to the denominator for numerical stability.
+        decoupled: Apply weight decay to the weights directly instead of adding it to the gradient.
     """
 
     lr: float = field(default=0.001, metadata=POSITIVE)
@@ -39,7 +43,7 @@ class RMSProp(ElementwiseRule):
         return ("v", *(("m",) if self.centered else ()), *(("velocity",) if self.momentum else ()))
 
     def update(self, w: Array, g: Array, slots: State, s: Array, lr: float, t: int) -> None:
-        self._second_moment(g, slots, s)
+        self._update_second_moment(g, slots, s)
         np.sqrt(slots["v"], out=s)
         s += self.eps
         g /= s
@@ -51,7 +55,7 @@ class RMSProp(ElementwiseRule):
         np.multiply(g, lr, out=s)
         w -= s
 
-    def _second_moment(self, g: Array, slots: State, s: Array) -> None:
+    def _update_second_moment(self, g: Array, slots: State, s: Array) -> None:
         v = slots["v"]
         if self.centered:
             m = slots["m"]

@@ -1,4 +1,4 @@
-"""What the update rules share: base rate, weight decay and its exclusions, slots, and the walk over the vector."""
+"""Base classes of the built-in optimizers: weight decay, per-parameter options and blockwise updates."""
 
 from __future__ import annotations
 
@@ -15,20 +15,25 @@ from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import NON_NEGATIVE, POSITIVE, check_fields
 from sparkdl.optim.base import Optimizer, Segment, State
-from sparkdl.optim.blocks import Span, block_slices, runs, scratch_for, tensors
+from sparkdl.optim.blocks import Span, block_slices, iter_tensor_spans, merge_spans, scratch_for
 
-__all__ = ["ElementwiseRule", "Rule", "tick"]
+__all__ = ["ElementwiseRule", "Rule", "increment_step"]
 
 
 @dataclass(frozen=True)
 class Rule(Optimizer):
-    """`weight_decay` is the strength of the pull towards 0.
+    """Base class of optimizers with weight decay and per-parameter learning rates.
 
-    It leaves alone every parameter whose name matches a pattern in `exclude` (`fnmatch`: "*/gamma", "head/*") and,
-    unless `exclude_vectors` is False, those of at most one axis: biases and BatchNorm's gamma and beta, as is usual
-    in training with large batches (Goyal et al. 2017, arXiv:1706.02677). LARS and LAMB also give these no trust ratio.
+    Args:
+        lr: Base learning rate.
+        weight_decay: Strength of the weight decay.
+        exclude: Glob patterns, such as `*/gamma`, of parameters exempt from weight decay and LARS or LAMB trust ratios.
+        exclude_vectors: Also exempt biases, normalization scales and other parameters with at most one axis (Goyal et
+            al. 2017, arXiv:1706.02677).
+        rates: Learning rate multipliers by glob pattern, such as `{"head/*": 10}`. The first match applies.
 
-    `rates` multiplies the rate of parameters by name, as in {"head/*": 10}: the first pattern that matches counts.
+    Raises:
+        ValueError: If a hyperparameter is out of range.
     """
 
     lr: float = field(default=0.01, metadata=POSITIVE)
@@ -48,59 +53,79 @@ class Rule(Optimizer):
         object.__setattr__(self, "exclude", tuple(patterns))
         if not all(isinstance(f, int | float) and 0 <= f < math.inf for f in self.rates.values()):
             raise InvalidValueError(
-                f"{type(self).__name__}(rates={self.rates!r}): factors of the rate are numbers >= 0."
+                f"{type(self).__name__}(rates={self.rates!r}): learning rate multipliers must be finite numbers >= 0."
             )
 
     @property
     @abstractmethod
     def slots(self) -> tuple[str, ...]:
-        """Names of the vectors that the rule keeps beside the parameters."""
+        """The names of the optimizer's state vectors, such as ("m", "v") for Adam."""
 
     def init(self, params: Array) -> State:
         return {name: np.zeros(params.size, params.dtype) for name in self.slots} | {"t": np.zeros(1, np.int64)}
 
     def excludes(self, segment: Segment) -> bool:
-        """Whether the exclusion list or the rule for vectors takes this parameter out."""
+        """Check whether a parameter is exempt from weight decay and trust ratios.
+
+        Args:
+            segment: The parameter's name and shape.
+
+        Returns:
+            True if `exclude` or `exclude_vectors` applies to the parameter.
+        """
         vector = self.exclude_vectors and len(segment.shape) <= 1
         return vector or any(fnmatchcase(segment.name, pattern) for pattern in self.exclude)
 
     def rate_of(self, segment: Segment) -> float:
-        """The factor of this parameter's rate."""
+        """Look up a parameter's learning rate multiplier.
+
+        Args:
+            segment: The parameter, which is matched by name.
+
+        Returns:
+            The value of the first matching pattern in `rates`, or 1.
+        """
         return next((float(f) for pattern, f in self.rates.items() if fnmatchcase(segment.name, pattern)), 1.0)
 
 
 @dataclass(frozen=True)
 class ElementwiseRule(Rule):
-    """A rule in which each weight sees only its own gradient and slots.
+    """Base class of optimizers that update each weight from its own gradient and state only.
 
-    Any slice of the vector, with the segments that describe it, may therefore be updated on its own.
+    Any shard of the parameter vector can therefore be updated independently.
     """
 
     @property
     @abstractmethod
     def decoupled(self) -> bool:
-        """Whether decay shrinks the weights by lr wd w, outside the rule, or adds wd w to the gradient."""
+        """True if weight decay shrinks the weights directly, False if it is added to the gradient."""
 
     @abstractmethod
     def update(self, w: Array, g: Array, slots: State, s: Array, lr: float, t: int) -> None:
-        """Update one block of weights and slots in place; g and the scratch block s may be overwritten.
+        """Update one cache-sized block of weights and optimizer state in place.
 
-        All (n,), n <= BLOCK; t counts updates from 1.
+        Args:
+            w: Weights (n,).
+            g: Gradient (n,). May be overwritten.
+            slots: The matching blocks of the state vectors.
+            s: Scratch buffer (n,).
+            lr: Learning rate.
+            t: Step number, starting at 1.
         """
 
     def step(self, params: Array, grad: Array, state: State, lr: float, segments: Sequence[Segment]) -> None:
         assert params.shape == grad.shape, (params.shape, grad.shape)
-        t, lr, scratch = tick(state), float(lr), scratch_for(params)
+        t, lr, scratch = increment_step(state), float(lr), scratch_for(params)
         base = lr
-        for span in _spans(self, params.size, tuple(segments)):
+        for span in _group_spans(self, params.size, tuple(segments)):
             lr = base * span.rate
             for at in block_slices(span.start, span.stop):
                 w, g, s = params[at], grad[at], scratch[: at.stop - at.start]
                 if self.weight_decay and not span.excluded:
-                    self._decay(w, g, s, lr)
+                    self._apply_weight_decay(w, g, s, lr)
                 self.update(w, g, {name: state[name][at] for name in self.slots}, s, lr, t)
 
-    def _decay(self, w: Array, g: Array, s: Array, lr: float) -> None:
+    def _apply_weight_decay(self, w: Array, g: Array, s: Array, lr: float) -> None:
         if self.decoupled:
             w *= 1.0 - lr * self.weight_decay
         else:
@@ -109,12 +134,12 @@ class ElementwiseRule(Rule):
 
 
 @lru_cache(maxsize=32)
-def _spans(rule: Rule, size: int, segments: tuple[Segment, ...]) -> tuple[Span, ...]:
-    """The stretches that the rule treats alike: names are matched with patterns once, and not in each update."""
-    return tuple(runs(tensors(size, segments, rule.excludes, rule.rate_of)))
+def _group_spans(rule: Rule, size: int, segments: tuple[Segment, ...]) -> tuple[Span, ...]:
+    """Group the parameters into ranges with equal options. Cached, so that patterns are matched only once."""
+    return tuple(merge_spans(iter_tensor_spans(size, segments, rule.excludes, rule.rate_of)))
 
 
-def tick(state: State) -> int:
-    """Count one update in `state["t"]`, in place, and return the count."""
+def increment_step(state: State) -> int:
+    """Increment the optimizer's step counter in place and return its new value."""
     state["t"] += 1
     return int(state["t"][0])

@@ -1,4 +1,4 @@
-"""Schedules: how the learning rate moves, as a factor of the optimizer's base rate."""
+"""Learning rate schedules, expressed as multipliers of the optimizer's base learning rate."""
 
 from __future__ import annotations
 
@@ -25,38 +25,53 @@ __all__ = [
 
 
 class Schedule(ABC):
-    """A frozen description of a curve. Most are functions of the step alone; what others remember is explicit state.
+    """Base class of learning rate schedules. Subclasses are frozen dataclasses; state is kept outside.
 
-    A loop keeps `state = schedule.init()`, takes `lr = base * schedule.factor(...)` before each update, and calls
-    `schedule.observe(state, logs)` with the figures of each epoch. State is plain JSON, so a checkpoint can hold it.
+    The training loop calls `init` once, `factor` before each update and `observe` after each epoch.
     """
 
     def __post_init__(self) -> None:
         check_fields(self)
 
     def init(self) -> dict[str, Any]:
-        """Fresh state; empty for a function of the step."""
+        """Create the schedule's initial state.
+
+        Returns:
+            A JSON-serializable dict, which is empty if the schedule depends only on the step.
+        """
         return {}
 
     @property
     def watches(self) -> str | None:
-        """Name of the figure that `observe` needs; None for a function of the step."""
+        """The name of the metric that the schedule monitors, or None if it monitors none."""
         return None
 
-    def observe(self, state: dict[str, Any], logs: Mapping[str, Any]) -> None:  # noqa: B027 - few schedules watch
-        """Take the epoch's figure named by `watches` into state, in place; an epoch without it counts neither way."""
+    def observe(self, state: dict[str, Any], logs: Mapping[str, Any]) -> None:  # noqa: B027 - optional hook
+        """Update the state in place with an epoch's metrics.
+
+        Args:
+            state: The state created by `init`.
+            logs: The epoch's metrics. An epoch without the monitored metric is ignored.
+        """
 
     @abstractmethod
     def factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
-        """What multiplies the base rate in the update that follows `step` earlier ones; past the end, the last value.
+        """Compute the learning rate multiplier for one update.
 
-        step counts from 0; total_steps is the length of the whole run, steps_per_epoch of an epoch.
+        Args:
+            step: Number of updates done so far. May exceed `total_steps`.
+            steps_per_epoch: Number of updates per epoch.
+            total_steps: Number of updates in the whole run.
+            state: The state created by `init`.
+
+        Returns:
+            The multiplier of the base learning rate.
         """
 
 
 @dataclass(frozen=True)
 class ConstantRate(Schedule):
-    """1 throughout."""
+    """Keep the learning rate at its base value."""
 
     def factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
         return 1.0
@@ -64,7 +79,12 @@ class ConstantRate(Schedule):
 
 @dataclass(frozen=True)
 class StepDecay(Schedule):
-    """gamma^floor(epoch / every): a cut every so many epochs."""
+    """Multiply the learning rate by `gamma` at regular intervals.
+
+    Args:
+        every: Number of epochs between decays.
+        gamma: Decay factor.
+    """
 
     every: int = field(default=30, metadata=COUNT)
     gamma: float = field(default=0.1, metadata=POSITIVE)
@@ -75,7 +95,12 @@ class StepDecay(Schedule):
 
 @dataclass(frozen=True)
 class MultiStep(Schedule):
-    """gamma^(milestones reached): a cut at the start of each of these epochs, counted from 0."""
+    """Multiply the learning rate by `gamma` at the start of each milestone epoch.
+
+    Args:
+        milestones: Increasing positive epoch indices. The first epoch has index 0.
+        gamma: Decay factor.
+    """
 
     milestones: tuple[int, ...] = (30, 60, 80)
     gamma: float = field(default=0.1, metadata=POSITIVE)
@@ -84,7 +109,7 @@ class MultiStep(Schedule):
         super().__post_init__()
         epochs = tuple(self.milestones)
         if any(m not in COUNT["within"] for m in epochs) or list(epochs) != sorted(set(epochs)):
-            raise InvalidValueError(f"MultiStep(milestones={epochs}): milestones must be epochs from 1 on, each later.")
+            raise InvalidValueError(f"MultiStep(milestones={epochs}): milestones must be increasing integers >= 1.")
         object.__setattr__(self, "milestones", epochs)
 
     def factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
@@ -93,20 +118,28 @@ class MultiStep(Schedule):
 
 @dataclass(frozen=True)
 class Cosine(Schedule):
-    """min + (1 - min) (1 + cos(pi x)) / 2 with x = step / total_steps: half a cosine from 1 towards min_factor.
+    """Cosine annealing without restarts (Loshchilov and Hutter, arXiv:1608.03983).
 
-    Loshchilov and Hutter, arXiv:1608.03983, without restarts. The end is one step past the last: no update has rate 0.
+    The multiplier is min_factor + (1 - min_factor) (1 + cos(pi step / total_steps)) / 2.
+
+    Args:
+        min_factor: Final multiplier. It is reached one step after the last update, so no update has rate 0.
     """
 
     min_factor: float = field(default=0.0, metadata=UNIT)
 
     def factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
-        return _cosine(1.0, self.min_factor, min(step / total_steps, 1.0))
+        return _interpolate_cosine(1.0, self.min_factor, min(step / total_steps, 1.0))
 
 
 @dataclass(frozen=True)
 class Polynomial(Schedule):
-    """end + (1 - end) (1 - step / total_steps)^power: from 1 towards end_factor, one step past the last."""
+    """Polynomial decay: the multiplier is end_factor + (1 - end_factor) (1 - step / total_steps)^power.
+
+    Args:
+        power: The exponent. 1 gives linear decay.
+        end_factor: Final multiplier, reached one step after the last update.
+    """
 
     power: float = field(default=1.0, metadata=POSITIVE)
     end_factor: float = field(default=0.0, metadata=UNIT)
@@ -118,10 +151,15 @@ class Polynomial(Schedule):
 
 @dataclass(frozen=True)
 class OneCycle(Schedule):
-    """From max_factor / div up to max_factor over the share `pct` of the run, then down to the start over final_div.
+    """The one-cycle policy: a cosine warm-up, then cosine annealing (Smith and Topin, arXiv:1708.07120).
 
-    Half cosines both ways, the lowest value in the last step (Smith and Topin, arXiv:1708.07120). With max_factor 1 the
-    base rate is the peak. Momentum is not cycled.
+    Momentum is not cycled.
+
+    Args:
+        max_factor: Peak multiplier of the base learning rate.
+        pct: Fraction of the run spent warming up.
+        div: Ratio of the peak rate to the initial rate.
+        final_div: Ratio of the initial rate to the rate of the last update.
     """
 
     max_factor: float = field(default=1.0, metadata=POSITIVE)
@@ -133,16 +171,21 @@ class OneCycle(Schedule):
         start, last, peak = self.max_factor / self.div, total_steps - 1, self.pct * total_steps - 1
         at = min(step, last)
         if at <= peak:
-            return _cosine(start, self.max_factor, at / peak if peak else 1.0)
-        return _cosine(self.max_factor, start / self.final_div, (at - peak) / (last - peak))
+            return _interpolate_cosine(start, self.max_factor, at / peak if peak else 1.0)
+        return _interpolate_cosine(self.max_factor, start / self.final_div, (at - peak) / (last - peak))
 
 
 @dataclass(frozen=True)
 class OnPlateau(Schedule):
-    """A cut by gamma, not below min_factor, after `patience` figures in a row that did not improve on the best.
+    """Reduce the learning rate when a metric stops improving.
 
-    The figure is the epoch's `monitor`. Better means by more than min_delta below (mode "min") or above ("max") the
-    best; NaN and infinity never are. State: the factor, the best figure, and how many in a row were no better (`bad`).
+    Args:
+        monitor: Name of the metric. NaN and infinite values never count as improvements.
+        mode: "min" if lower values are better, "max" if higher values are.
+        gamma: Factor applied at each reduction.
+        patience: Number of consecutive evaluations without improvement that triggers a reduction.
+        min_factor: Lower bound of the learning rate multiplier.
+        min_delta: An improvement must beat the best value by more than this.
     """
 
     monitor: str = "val_loss"
@@ -152,11 +195,6 @@ class OnPlateau(Schedule):
     patience: int = field(default=10, metadata=COUNT)
     min_factor: float = field(default=0.0, metadata=FRACTION)
     min_delta: float = field(default=0.0, metadata=NON_NEGATIVE)
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if self.mode not in ("min", "max"):
-            raise InvalidValueError(f'OnPlateau(mode={self.mode!r}): mode must be "min" or "max".')
 
     def init(self) -> dict[str, Any]:
         return {"factor": 1.0, "best": None, "bad": 0}
@@ -169,7 +207,7 @@ class OnPlateau(Schedule):
         if self.monitor not in logs:
             return
         value = float(logs[self.monitor])
-        if self._better(value, state["best"]):
+        if self._is_improvement(value, state["best"]):
             state["best"], state["bad"] = value, 0
             return
         state["bad"] += 1
@@ -179,7 +217,7 @@ class OnPlateau(Schedule):
     def factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
         return float(state["factor"])
 
-    def _better(self, value: float, best: float | None) -> bool:
+    def _is_improvement(self, value: float, best: float | None) -> bool:
         if not math.isfinite(value):
             return False
         if best is None:
@@ -189,10 +227,18 @@ class OnPlateau(Schedule):
 
 @dataclass(frozen=True)
 class WarmUp(Schedule):
-    """A linear rise over n updates, (step + 1) / n times `then`'s first value, before `then` starts.
+    """Increase the learning rate linearly over n updates, then follow another schedule.
 
-    n is given in `steps` or in `epochs`; 0 is no warm-up. The first update already moves (1 / n), the n-th has the full
-    rate. `then` counts from the end of the rise: its step 0 is our step n, its run is n steps shorter.
+    Update k (from 1) uses k / n of the other schedule's first value. Set either `steps` or `epochs`.
+
+    Args:
+        steps: Length of the warm-up in updates.
+        epochs: Length of the warm-up in epochs.
+        then: The schedule for the remaining updates. Its step count starts after the warm-up.
+
+    Example:
+        >>> [WarmUp(steps=4).factor(step, 10, 100, {}) for step in range(5)]
+        [0.25, 0.5, 0.75, 1.0, 1.0]
     """
 
     steps: int = field(default=0, metadata={"within": Interval(0, math.inf, "[)", integer=True)})
@@ -202,7 +248,7 @@ class WarmUp(Schedule):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.steps and self.epochs:
-            raise InvalidValueError(f"WarmUp(steps={self.steps}, epochs={self.epochs}): give one of the two.")
+            raise InvalidValueError(f"WarmUp(steps={self.steps}, epochs={self.epochs}): set steps or epochs, not both.")
 
     def init(self) -> dict[str, Any]:
         return self.then.init()
@@ -220,6 +266,6 @@ class WarmUp(Schedule):
         return after * min((step + 1) / n, 1.0) if n else after
 
 
-def _cosine(a: float, b: float, x: float) -> float:
-    """From a (x = 0) to b (x = 1) along half a cosine."""
+def _interpolate_cosine(a: float, b: float, x: float) -> float:
+    """Interpolate from a (at x = 0) to b (at x = 1) along half a cosine."""
     return b + (a - b) * (1.0 + math.cos(math.pi * x)) / 2.0

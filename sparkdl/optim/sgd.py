@@ -18,11 +18,19 @@ __all__ = ["SGD", "momentum"]
 
 @dataclass(frozen=True)
 class SGD(ElementwiseRule):
-    """Gradient descent with momentum: velocity <- momentum velocity + g; w <- w - lr velocity.
+    """Stochastic gradient descent with optional momentum.
 
-    The gradient enters the velocity unscaled, so the first step is -lr g with any momentum. Nesterov's variant looks
-    one step ahead: w <- w - lr (g + momentum velocity) (Sutskever et al. 2013). Without momentum there is no slot.
-    Decay is coupled (w is part of the gradient) unless `decoupled` (SGDW; Loshchilov and Hutter, arXiv:1711.05101).
+    The update is velocity <- momentum velocity + g; w <- w - lr velocity, as in PyTorch. See `Rule` for weight decay
+    and per-parameter options.
+
+    Args:
+        lr: Base learning rate.
+        momentum: Momentum factor. With 0 the optimizer keeps no state vector.
+        nesterov: Use Nesterov momentum, w <- w - lr (g + momentum velocity) (Sutskever et al. 2013).
+        decoupled: Apply weight decay to the weights directly (SGDW; Loshchilov and Hutter, arXiv:1711.05101).
+
+    Raises:
+        ValueError: If `nesterov` is set without momentum.
     """
 
     momentum: float = field(default=0.0, metadata=FRACTION)
@@ -50,7 +58,7 @@ class SGD(ElementwiseRule):
 
 @dispatch_to("sparkdl.optim.fast")
 def momentum(w: Array, g: Array, velocity: Array, s: Array, mu: float, nesterov: bool, lr: float) -> None:
-    """One step of momentum mu over w and velocity, in place; g and the scratch s may be overwritten."""
+    """Apply one SGD step with momentum `mu` to `w` and `velocity` in place. May overwrite `g` and `s`."""
     velocity *= mu
     velocity += g
     if nesterov:

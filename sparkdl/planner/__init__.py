@@ -1,4 +1,4 @@
-"""What a training run would cost on clusters of many sizes, and which mode and size to choose."""
+"""Predict training time by strategy and cluster size, and recommend a configuration."""
 
 from sparkdl.planner.planning import TrainingPlan, plan
 

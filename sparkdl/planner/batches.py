@@ -1,4 +1,4 @@
-"""What larger minibatches would bring: fewer updates, each of which makes better use of more workers."""
+"""Prediction of epoch times for larger batch sizes."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from sparkdl.planner.conditions import Conditions
 from sparkdl.planner.scaling import ScalingRow, rows_under
 from sparkdl.train import Task
 
-__all__ = ["ENOUGH", "BatchRow", "batch_rows", "fewest"]
+__all__ = ["SLOWDOWN_TOLERANCE", "BatchRow", "batch_rows", "pick_fewest_workers"]
 
-TIMES = (1, 2, 4, 8)
-ENOUGH = 1.1  # times the least seconds of an epoch that fewer workers may take
+BATCH_MULTIPLES = (1, 2, 4, 8)
+SLOWDOWN_TOLERANCE = 1.1  # prefer fewer workers if they are at most this factor slower than the best
 
 
 class BatchRow(NamedTuple):
-    """The seconds of an epoch with such minibatches, on the fewest workers that are about as fast as the best."""
+    """The recommended worker count and the predicted epoch time for one batch size."""
 
     batch_size: int
     workers: int
@@ -28,15 +28,15 @@ class BatchRow(NamedTuple):
 def batch_rows(
     conditions: Conditions, mode: str, config: Config, task: Task, workers: Sequence[int], samples: int
 ) -> Iterator[BatchRow]:
-    """For the task's own minibatches, and for larger ones of which an epoch of so many samples has several."""
-    own = task.training.batch_size
-    for size in (times * own for times in TIMES if times == 1 or 2 * times * own <= samples):
+    """Simulate the configured batch size, and multiples of it that leave at least two batches per epoch."""
+    base = task.training.batch_size
+    for size in (times * base for times in BATCH_MULTIPLES if times == 1 or 2 * times * base <= samples):
         larger = replace(task, training=replace(task.training, batch_size=size, steps_per_epoch=None))
-        row = fewest(list(rows_under(conditions, mode, config, larger, workers)))
+        row = pick_fewest_workers(list(rows_under(conditions, mode, config, larger, workers)))
         yield BatchRow(size, row.workers, samples / row.samples_per_s)
 
 
-def fewest(rows: Sequence[ScalingRow]) -> ScalingRow:
-    """The row with the fewest workers that are about as fast as the best."""
-    most = max(row.samples_per_s for row in rows)
-    return next(row for row in rows if row.samples_per_s * ENOUGH >= most)
+def pick_fewest_workers(rows: Sequence[ScalingRow]) -> ScalingRow:
+    """Return the result with the fewest workers whose throughput is within 10% of the best."""
+    best = max(row.samples_per_s for row in rows)
+    return next(row for row in rows if row.samples_per_s * SLOWDOWN_TOLERANCE >= best)

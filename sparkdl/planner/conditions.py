@@ -1,4 +1,4 @@
-"""What a plan rests on: the speed of a network and of a cluster, as they were measured or are supposed."""
+"""The measured or assumed compute and network speeds that a plan is based on."""
 
 from __future__ import annotations
 
@@ -7,20 +7,25 @@ from functools import cache
 from typing import NamedTuple
 
 from sparkdl.config import Config, LinksConfig, links_at
-from sparkdl.planner.local_step import StepTime, interpolated, timed
+from sparkdl.planner.local_step import StepTime, interpolate_step_times, measure_batch_sizes
 from sparkdl.train import Task
 
-__all__ = ["Conditions", "supposed"]
+__all__ = ["Conditions", "assume_conditions"]
 
 
 class Conditions(NamedTuple):
-    """What the simulator is told.
+    """The cluster properties used for simulation. Fields from `slots` on are set only if measured.
 
-    step: how long a local step takes, by its rows. links: between hosts, and within one. per_host: workers that share a
-    host. source: where these come from, for people.
-
-    Of a cluster that was looked at: slots, the tasks that run at once; dynamic, whether their number changes by itself;
-    cpus, the cores of a task; job_s, seconds of a Spark job that does nothing; memory_bytes, what a task may take.
+    Attributes:
+        step: Maps a worker's batch size to its compute time.
+        links: Link speeds between hosts and within a host.
+        per_host: Workers per host.
+        source: A description of where the values come from.
+        slots: The most tasks that can run at once, or None if there is no known limit.
+        dynamic: Whether dynamic allocation is on.
+        cpus: Cores per task.
+        job_s: Duration of an empty Spark job, in seconds.
+        memory_bytes: Memory available to one task.
     """
 
     step: Callable[[int], StepTime]
@@ -34,16 +39,16 @@ class Conditions(NamedTuple):
     memory_bytes: int | None = None
 
 
-def supposed(config: Config, task: Task) -> Conditions:
-    """The conditions that [simulate] supposes. Local steps that it does not give are measured here."""
+def assume_conditions(config: Config, task: Task) -> Conditions:
+    """Build conditions from the [simulate] section, measuring compute time locally unless it is configured."""
     settings = config.simulate
     given = settings.compute_s
     links = LinksConfig(settings.link) if settings.link_file is None else links_at(settings.link_file)
-    measured = cache(lambda: interpolated(timed(task)))
-    steps = "local steps as given" if given else "local steps as measured on this machine"
+    measured = cache(lambda: interpolate_step_times(measure_batch_sizes(task)))
+    steps = "configured compute time" if given else "compute time measured on this machine"
     return Conditions(
         lambda rows: StepTime(given) if given else measured()(rows),
         links,
         settings.per_host,
-        f"{steps}, links as supposed in [simulate]",
+        f"{steps}, network speed from [simulate]",
     )

@@ -1,4 +1,4 @@
-"""Where scaling ends: from how many workers on something else than computing takes most of the time."""
+"""Detection of scaling bottlenecks: the worker counts at which overheads outweigh computation."""
 
 from __future__ import annotations
 
@@ -7,45 +7,55 @@ from typing import NamedTuple
 
 from sparkdl.planner.scaling import ScalingRow
 
-__all__ = ["Limit", "limits"]
+__all__ = ["Limit", "find_bottlenecks"]
 
-TWICE = 2.0  # a limit binds where a step takes that many times as long as without it
+SLOWDOWN = 2.0  # an overhead is a bottleneck once it slows a step by this factor
 BATCH = "a larger training.batch_size"
 
 
 class Limit(NamedTuple):
-    """workers: from how many on it binds; None where it does not, among those that were simulated."""
+    """A scaling bottleneck.
+
+    Attributes:
+        name: The source of the overhead.
+        workers: The lowest simulated worker count at which it doubles the step time, or None.
+        moved_by: Advice on how to reduce the overhead.
+    """
 
     name: str
     workers: int | None
     moved_by: str
 
 
-def limits(rows: Mapping[str, Sequence[ScalingRow]], shared: bool) -> list[Limit]:
-    """The limits that the rows of each mode show. All modes have the same numbers of workers, from one on.
+def find_bottlenecks(rows: Mapping[str, Sequence[ScalingRow]], shared: bool) -> list[Limit]:
+    """Find the scaling bottlenecks in each strategy's simulation results.
 
-    shared: whether each of n workers has B / n rows of a minibatch. Computing them takes T(B / n), which falls more
-    slowly than 1 / n, since small matrices multiply at a lower rate. What workers send each other comes on top.
+    `shared` means that the workers split a fixed global batch. Compute then also scales sublinearly, because small
+    matrix products are less efficient.
     """
-    found = []
+    bottlenecks = []
     if "allreduce" in rows:
         remedy = f"{BATCH}, a compressor, or model_averaging"
-        found.append(Limit("exchange between workers", _first(rows["allreduce"], _exchange), remedy))
+        bottlenecks.append(
+            Limit("exchange between workers", _find_onset(rows["allreduce"], _communication_slowdown), remedy)
+        )
     if "tree_aggregate" in rows:
-        remedy = f"{BATCH}, or workers that communicate directly"
-        found.append(Limit("driver, by tree_aggregate", _first(rows["tree_aggregate"], _exchange), remedy))
-    each = next(iter(rows.values()))  # all modes compute the same
+        remedy = f"{BATCH}, or allreduce"
+        bottlenecks.append(
+            Limit("driver, by tree_aggregate", _find_onset(rows["tree_aggregate"], _communication_slowdown), remedy)
+        )
+    each = next(iter(rows.values()))  # compute time is the same for all strategies
     if shared and each[0].workers == 1:
         alone_s = each[0].local_step_s
-        binds = _first(each, lambda row: row.workers * row.local_step_s / alone_s)
-        found.append(Limit("small matrix products", binds, BATCH))
-    return [*found, Limit("reading", None, "each worker has its rows on its own host's disk")]
+        onset = _find_onset(each, lambda row: row.workers * row.local_step_s / alone_s)
+        bottlenecks.append(Limit("small matrix products", onset, BATCH))
+    return [*bottlenecks, Limit("reading", None, "none needed: each worker reads from its local disk")]
 
 
-def _first(rows: Sequence[ScalingRow], factor: Callable[[ScalingRow], float]) -> int | None:
-    return next((row.workers for row in rows if row.workers > 1 and factor(row) >= TWICE), None)
+def _find_onset(rows: Sequence[ScalingRow], factor: Callable[[ScalingRow], float]) -> int | None:
+    return next((row.workers for row in rows if row.workers > 1 and factor(row) >= SLOWDOWN), None)
 
 
-def _exchange(row: ScalingRow) -> float:
-    """How many times as long as its computation a step takes."""
+def _communication_slowdown(row: ScalingRow) -> float:
+    """Return the ratio of the total step time to the compute time."""
     return 1 / (row.steps_per_s * row.local_step_s)

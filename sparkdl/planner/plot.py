@@ -1,10 +1,11 @@
-"""A picture of simulated throughput and efficiency over the number of workers."""
+"""Plots of simulated throughput and scaling efficiency."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from sparkdl._plotting import create_subplots, escape_label, save_figure
 from sparkdl.errors import SparkdlError
 from sparkdl.planner.scaling import ScalingRow
 
@@ -14,48 +15,45 @@ if TYPE_CHECKING:
 
 __all__ = ["plot"]
 
-TICKS = 8  # numbers of workers that an axis names, at most
+TICKS = 8  # maximum number of x-axis labels
 MARKERS = "osD^vP*X"
 
 
 def plot(rows: Sequence[ScalingRow], path: str | None = None) -> Figure:
-    """Samples per second and efficiency, a line a configuration; written to `path` (.png, .svg, .pdf) if given.
+    """Plot throughput and efficiency against the worker count, and save the figure to `path` if given.
 
-    Errors: SparkdlError naming the extra where matplotlib is missing, or what cannot be written.
+    Raises:
+        SparkdlError: If matplotlib is missing or the file cannot be written.
     """
-    try:
-        from matplotlib import pyplot
-    except ImportError as e:
-        raise SparkdlError("--plot needs matplotlib: pip install 'sparkdl-train[plot]'. The table does without.") from e
-    fig, (left, right) = pyplot.subplots(1, 2, figsize=(10, 4.4), layout="constrained")
+    fig, (left, right) = create_subplots(1, 2, figsize=(10, 4.4))
     for name, marker in zip(dict.fromkeys(row.name for row in rows), MARKERS * len(rows), strict=False):
-        mine = sorted((row for row in rows if row.name == name), key=lambda row: row.workers)
-        sizes, style = [row.workers for row in mine], {"marker": marker, "ms": 4.5, "lw": 1.8, "label": name}
-        left.plot(sizes, [row.samples_per_s for row in mine], **style)
-        right.plot(sizes, [100 * row.efficiency for row in mine], **style)
-        ideal = [row.samples_per_s / row.efficiency for row in mine]
+        series = sorted((row for row in rows if row.name == name), key=lambda row: row.workers)
+        sizes, style = (
+            [row.workers for row in series],
+            {"marker": marker, "ms": 4.5, "lw": 1.8, "label": escape_label(name)},
+        )
+        left.plot(sizes, [row.samples_per_s for row in series], **style)
+        right.plot(sizes, [100 * row.efficiency for row in series], **style)
+        ideal = [row.samples_per_s / row.efficiency for row in series]
         left.plot(sizes, ideal, color="0.6", lw=1, ls="--", zorder=1)
-    left.plot([], [], color="0.6", lw=1, ls="--", label="efficiency 100 %")
+    left.plot([], [], color="0.6", lw=1, ls="--", label="linear scaling")
     left.set_yscale("log")
-    _dress(left, rows, "samples / s")
-    _dress(right, rows, "efficiency (%)")
+    _style_axes(left, rows, "samples / s")
+    _style_axes(right, rows, "efficiency (%)")
     right.set_ylim(0, 1.05 * max(100.0, *(100 * row.efficiency for row in rows)))
     fig.legend(*left.get_legend_handles_labels(), frameon=False, loc="outside lower center", ncols=5)
-    pyplot.close(fig)
-    if path is not None:
-        try:
-            fig.savefig(path, dpi=150)
-        except (OSError, ValueError) as e:
-            raise SparkdlError(f"--plot {path}: the picture cannot be written: {e}") from e
-    return fig
+    try:
+        return save_figure(fig, path)
+    except (OSError, ValueError) as e:
+        raise SparkdlError(f"The plot cannot be written to {path}: {e}") from e
 
 
-def _dress(ax: Axes, rows: Sequence[ScalingRow], what: str) -> None:
+def _style_axes(ax: Axes, rows: Sequence[ScalingRow], ylabel: str) -> None:
     sizes = sorted({row.workers for row in rows})
     ax.set_xscale("log", base=2)
     ax.set_xticks(sizes[:: -(-len(sizes) // TICKS)], labels=[f"{n:,}" for n in sizes[:: -(-len(sizes) // TICKS)]])
     ax.minorticks_off()
     ax.set_xlabel("workers")
-    ax.set_ylabel(what)
+    ax.set_ylabel(ylabel)
     ax.grid(alpha=0.25, lw=0.6)
     ax.spines[["top", "right"]].set_visible(False)

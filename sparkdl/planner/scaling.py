@@ -1,4 +1,4 @@
-"""Configurations on clusters of many sizes, as the simulator sees them."""
+"""Simulation of a training configuration at several worker counts."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._text import format_table
 from sparkdl.config import Config, SimulateConfig
 from sparkdl.errors import ConfigError
-from sparkdl.planner.conditions import Conditions, supposed
+from sparkdl.planner.conditions import Conditions, assume_conditions
 from sparkdl.planner.local_step import StepTime
 from sparkdl.planner.task import planned_task
 from sparkdl.simulate import (
@@ -27,20 +28,27 @@ from sparkdl.train import Task
 
 __all__ = ["ScalingRow", "rows_under", "scaling_rows", "table"]
 
-DRAWN = 256  # workers
+SAMPLED_WORKERS = 256  # smaller clusters run more steps, to draw as many random times as this many workers
 log = logging.getLogger(__name__)
 
-BAR = 20  # characters of an efficiency of 1
+BAR_WIDTH = 20  # characters for 100% efficiency
 
 
 class ScalingRow(NamedTuple):
-    """A configuration on so many workers.
+    """The simulation result for one configuration and worker count.
 
-    local_step_s: what a worker's own computation takes, on average. steps_per_s: of each worker, on average;
-    samples_per_s: of all. efficiency: samples_per_s to those of as many lone workers, with the whole minibatch each
-    where local steps are measured and it is shared out, else with the same local step. sent_mb: 10^6 bytes that a
-    worker sends in a step. staleness: see `simulate.Staleness`. waiting: share of its time in which a worker waits for
-    others to come.
+    Attributes:
+        name: The configuration's or strategy's name.
+        workers: Number of workers.
+        local_step_s: Mean compute time per worker and step.
+        steps_per_s: Mean steps per second of one worker.
+        samples_per_s: Throughput of all workers.
+        efficiency: Throughput relative to linear scaling from one worker. That worker takes the whole batch if compute
+            time is measured, and the same local step otherwise.
+        sent_mb: Megabytes (10^6 bytes) sent per worker and step.
+        staleness_mean: Mean gradient staleness, in updates.
+        staleness_max: Maximum gradient staleness.
+        waiting: Fraction of the time that a worker waits for others.
     """
 
     name: str
@@ -56,12 +64,14 @@ class ScalingRow(NamedTuple):
 
 
 def scaling_rows(name: str, config: Config, workers: Sequence[int]) -> Iterable[ScalingRow]:
-    """Simulates the configuration on each number of workers; a warning names those on which it cannot run.
+    """Simulate a configuration at each worker count, skipping infeasible counts with a warning.
 
-    Errors: ConfigError where it can run on none; ConfigError, DataError before the first row for what else is wrong.
+    Raises:
+        ConfigError: If the configuration is invalid or no count is feasible.
+        DataError: If the data cannot be read.
     """
     task = planned_task(config)
-    conditions, rows, errors = supposed(config, task), list[ScalingRow](), dict[int, ConfigError]()
+    conditions, rows, errors = assume_conditions(config, task), list[ScalingRow](), dict[int, ConfigError]()
     for size in workers:
         try:
             rows += rows_under(conditions, name, config, task, [size])
@@ -70,71 +80,67 @@ def scaling_rows(name: str, config: Config, workers: Sequence[int]) -> Iterable[
     if errors and not rows:
         raise next(iter(errors.values()))
     for size, error in errors.items():
-        log.warning("nothing for %s workers: %s", f"{size:,}", error)
+        log.warning("Skipping %s workers: %s", f"{size:,}", error)
     return rows
 
 
 def rows_under(
     conditions: Conditions, name: str, config: Config, task: Task, workers: Sequence[int]
 ) -> Iterator[ScalingRow]:
-    """Simulates the configuration on each number of workers, under these conditions.
-
-    More workers than virtual ones leave the others idle.
-    """
+    """Yield a simulation result for each worker count. Workers beyond `virtual_workers` count as idle."""
     for size in workers:
         busy = min(size, task.training.virtual_workers or size)
-        row = _row(conditions, name, config, task, busy)
+        row = _simulate_row(conditions, name, config, task, busy)
         yield row._replace(workers=size, efficiency=row.efficiency * busy / size)
 
 
 def table(rows: Sequence[ScalingRow]) -> str:
-    """One line a row, with a bar for its efficiency."""
+    """Format simulation results as a text table with an efficiency bar."""
     heads = ("", "workers", "steps/s", "samples/s", "MB/step", "staleness", "waiting", "efficiency")
     named = len({row.name for row in rows}) > 1
     lines = [heads] + [
         (
             row.name if named else "",
             f"{row.workers:,}",
-            _figure(row.steps_per_s),
-            _figure(row.samples_per_s),
-            _figure(row.sent_mb),
+            _format_number(row.steps_per_s),
+            _format_number(row.samples_per_s),
+            _format_number(row.sent_mb),
             f"{row.staleness_mean:.3g} / {row.staleness_max}" if row.staleness_max else "0",
             f"{row.waiting:.0%}",
             f"{row.efficiency:.1%}",
         )
         for row in rows
     ]
-    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    bars = ["", *("#" * round(BAR * min(1.5, row.efficiency)) for row in rows)]
-    texts = []
-    for (first, *rest), bar in zip(lines, bars, strict=True):
-        cells = [first.ljust(widths[0]), *(cell.rjust(w) for cell, w in zip(rest, widths[1:], strict=True)), bar]
-        texts.append("  ".join(cells[0 if named else 1 :]).rstrip())
-    return "\n".join(texts)
+    bars = ["", *("#" * round(BAR_WIDTH * min(1.5, row.efficiency)) for row in rows)]
+    cells = [(*line[0 if named else 1 :], bar) for line, bar in zip(lines, bars, strict=True)]
+    return format_table(cells, align="<" * named + ">" * (len(heads) - 1) + "<")
 
 
-def _row(conditions: Conditions, name: str, config: Config, task: Task, workers: int) -> ScalingRow:
+def _simulate_row(conditions: Conditions, name: str, config: Config, task: Task, workers: int) -> ScalingRow:
     settings, training = config.simulate, task.training
     batch = training.batch_size * training.accumulate
-    share, mode = float(settings.rows or batch / workers), _mode(conditions, config.strategy, workers)
-    divided = config.strategy if isinstance(config.strategy, ModelParallel) and workers > 1 else None
-    if divided is not None:
-        divided = divided.for_task(task, workers)
-        divided.placement(workers)  # refuses numbers that the grid does not divide
-    if divided is not None and divided.stages == 1:
-        divided = None
-    if divided is not None:
-        mode = divided.simulated_for(task, workers, share, {})
+    share, mode = (
+        float(settings.rows or batch / workers),
+        _build_simulated_strategy(conditions, config.strategy, workers),
+    )
+    parallel = config.strategy if isinstance(config.strategy, ModelParallel) and workers > 1 else None
+    if parallel is not None:
+        parallel = parallel.for_task(task, workers)
+        parallel.placement(workers)  # raises unless the workers form complete replicas
+    if parallel is not None and parallel.stages == 1:
+        parallel = None
+    if parallel is not None:
+        mode = parallel.simulated_for(task, workers, share, {})
     passes = Passes(share) if settings.compute_s else mode.passes(workers, share)
-    step = conditions.step(_rows(passes.rows, training.accumulate))
-    if divided is not None:
-        mode = divided.simulated_for(task, workers, share, step.layers)
-    seconds = _seconds(step, passes)
-    report = _report(conditions, config, mode, task, workers, share, seconds)
+    step = conditions.step(_rows_per_pass(passes.rows, training.accumulate))
+    if parallel is not None:
+        mode = parallel.simulated_for(task, workers, share, step.layers)
+    seconds = _compute_seconds(step, passes)
+    report = _run_simulation(conditions, config, mode, task, workers, share, seconds)
     alone_rows, alone_s = share, seconds
     if not settings.compute_s:
         alone_rows = float(settings.rows or batch)
-        alone_s = _seconds(conditions.step(_rows(alone_rows, training.accumulate)), Passes(alone_rows))
+        alone_s = _compute_seconds(conditions.step(_rows_per_pass(alone_rows, training.accumulate)), Passes(alone_rows))
     pauses_s = settings.compute.pause * settings.compute.pause_s
     through = report.throughput
     return ScalingRow(
@@ -151,25 +157,25 @@ def _row(conditions: Conditions, name: str, config: Config, task: Task, workers:
     )
 
 
-def _seconds(step: StepTime, passes: Passes) -> float:
+def _compute_seconds(step: StepTime, passes: Passes) -> float:
     return passes.number * step.gradient_s + passes.updated * step.update_s
 
 
-def _mode(conditions: Conditions, strategy: Strategy, workers: int) -> SimulatedMode:
+def _build_simulated_strategy(conditions: Conditions, strategy: Strategy, workers: int) -> SimulatedMode:
     try:
         mode = strategy.simulated(workers)
     except ValueError as e:
-        raise _cannot(workers, e) from e
+        raise _simulation_error(workers, e) from e
     if conditions.job_s is not None and isinstance(mode, SimulatedThroughDriver):
         return replace(mode, stage_s=conditions.job_s)
     return mode
 
 
-def _cannot(workers: int, error: ValueError) -> ConfigError:
+def _simulation_error(workers: int, error: ValueError) -> ConfigError:
     return ConfigError(f"[strategy] cannot be simulated on {workers} workers: {error}")
 
 
-def _report(
+def _run_simulation(
     conditions: Conditions,
     config: Config,
     mode: SimulatedMode,
@@ -190,27 +196,27 @@ def _report(
             replace(settings.compute, seconds=seconds),
             layout.size * itemsize,
             share,
-            settings.steps * _runs(settings, workers),
+            settings.steps * _count_repeats(settings, workers),
             settings.seed,
             itemsize,
             layout.trainable_segments,
             sum(a.dtype.kind == "f" for a in slots.values()),
         )
     except ValueError as e:
-        raise _cannot(workers, e) from e
+        raise _simulation_error(workers, e) from e
 
 
-def _runs(settings: SimulateConfig, workers: int) -> int:
-    """How often the steps are played where chance takes part: few workers are given as many draws as many."""
+def _count_repeats(settings: SimulateConfig, workers: int) -> int:
+    """Return the factor by which to lengthen a random simulation, so that small clusters get enough samples."""
     random = settings.compute.distribution != "constant" or settings.compute.pause > 0
-    return max(1, DRAWN // workers) if random else 1
+    return max(1, SAMPLED_WORKERS // workers) if random else 1
 
 
-def _rows(share: float, accumulate: int) -> int:
-    """Rows of one of the passes that make up a local step."""
+def _rows_per_pass(share: float, accumulate: int) -> int:
+    """Return a worker's samples per gradient accumulation pass."""
     return max(1, round(share / accumulate))
 
 
-def _figure(value: float) -> str:
-    """Three digits, or a whole number."""
+def _format_number(value: float) -> str:
+    """Format a number to three significant digits, or as an integer from 1,000 up."""
     return f"{value:,.0f}" if value >= 1000 else f"{value:.3g}"

@@ -1,4 +1,4 @@
-"""Measures a Spark cluster for a plan, by small jobs on its executors as they are."""
+"""Benchmarks of a Spark cluster's compute speed, network and job overhead, for planning."""
 
 from __future__ import annotations
 
@@ -24,26 +24,27 @@ from sparkdl.nn import Sequential
 from sparkdl.planner.conditions import Conditions
 from sparkdl.planner.local_step import (
     StepTime,
-    interpolated,
-    measured_layers,
-    measured_step,
-    middle,
+    interpolate_step_times,
+    measure_batch_sizes,
+    measure_layers,
+    measure_step,
+    median_step,
     needed_bytes,
-    timed,
 )
 from sparkdl.train import Task
 
 __all__ = ["measured", "session_of"]
 
-JOBS = 10  # that do nothing, to time Spark itself
-DOCTOR = "jobs/doctor.py says more, and what to change"
+JOBS = 10  # empty jobs used to measure Spark's overhead
+DOCTOR = "Run `sparkdl doctor` on the cluster for a diagnosis"
 
 
 def measured(spark: SparkSession, config: Config, task: Task) -> Conditions:
-    """The conditions on the session's cluster, with a task in each of its free slots.
+    """Benchmark the cluster with one task per free slot. With one host, inter-host links come from [simulate].
 
-    Where there is one host only, links between hosts are those that [simulate] supposes. Errors: TrainingError where
-    tasks cannot run, ConfigError where the network cannot be measured, or does not fit a task.
+    Raises:
+        TrainingError: If tasks cannot run or cannot reach each other.
+        ConfigError: If the model cannot be benchmarked, or one of its layers does not fit a task's memory.
     """
     context, backend = spark.sparkContext, SparkBackend(spark)
     slots = settled_slots(backend, config.training.workers)
@@ -51,89 +52,93 @@ def measured(spark: SparkSession, config: Config, task: Task) -> Conditions:
     if slots.dynamic:  # executors start with the first job
         tasks = max(tasks, 1)
     if tasks < 1:
-        raise TrainingError(f"the cluster has no free task slot to measure: {DOCTOR}.")
+        raise TrainingError(f"The cluster has no free task slot to run benchmarks in. {DOCTOR}.")
     facts = facts_of(context, tasks)
     memory = task_memory(facts, container_bytes(context))
     memory_bytes = None if memory is None else memory[0]
-    steps = run(context, partial(_steps, _measure(task, memory_bytes), task), tasks)
+    steps = run(context, partial(_time_steps, _choose_timer(task, memory_bytes), task), tasks)
     network = getattr(config.strategy, "network", TransportOptions())
-    trials = [] if slots.dynamic else trials_of(context, tasks, toward_driver(network, backend.driver_host))
+    trials = (
+        [] if slots.dynamic and tasks == 1 else trials_of(context, tasks, toward_driver(network, backend.driver_host))
+    )
     if trials and trials[0].separated:
         raise TrainingError(f"{trials[0].separated}. {DOCTOR}.")
     hosts = len({fact.host for fact in facts})
-    where = "1 host; others and their links are supposed" if hosts == 1 else f"{hosts} hosts"
+    where = "1 host; links between hosts are assumed" if hosts == 1 else f"{hosts} hosts"
     return Conditions(
-        interpolated({rows: middle([each[rows] for each in steps]) for rows in set.intersection(*map(set, steps))}),
-        _links(config, trials),
+        interpolate_step_times(
+            {rows: median_step([each[rows] for each in steps]) for rows in set.intersection(*map(set, steps))}
+        ),
+        _links_from_trials(config, trials),
         -(-tasks // hosts),
         f"measured with {tasks} tasks on {where}",
-        tasks,
+        slots.capacity if slots.dynamic else tasks,
         slots.dynamic,
         task_cpus(context),
-        _job_s(context, tasks),
+        _time_empty_job(context, tasks),
         memory_bytes,
     )
 
 
-def _measure(task: Task, memory_bytes: int | None) -> Callable[[Task, int], StepTime]:
-    """How a task measures a local step in its memory. Errors: ConfigError for a layer that it cannot hold."""
+def _choose_timer(task: Task, memory_bytes: int | None) -> Callable[[Task, int], StepTime]:
+    """Choose whole-model or per-layer timing by the available memory. Raise ConfigError if neither fits."""
     size, net = task.model.layout.size, task.model.net
     if memory_bytes is None or needed_bytes(task, size) <= memory_bytes:
-        return measured_step
+        return measure_step
     children = list(net.children(task.model.in_shape)) if isinstance(net, Sequential) else []
     layers = [child.layer.cost(child.in_shape).parameters for child in children]
     needed = needed_bytes(task, max(layers, default=size))
     if needed <= memory_bytes:
-        return measured_layers
-    what = "the largest layer" if layers else "this network, which is no Sequential that stages could share,"
+        return measure_layers
+    subject = "The largest layer" if layers else "This network is not a Sequential, so it cannot be split. It"
     raise ConfigError(
-        f"{what} takes {needed / 1e9:.1f} GB of a worker with weights, gradients and optimizer; a task has "
+        f"{subject} needs {needed / 1e9:.1f} GB for weights, gradients and optimizer state; a task has "
         f"{memory_bytes / 1e9:.1f} GB. Give tasks more memory, or split large layers with strategy.name = "
         '"model_parallel" and strategy.tensor.'
     )
 
 
-def _steps(
+def _time_steps(
     measure: Callable[[Task, int], StepTime], task: Task, numbers: Iterable[int]
 ) -> Iterator[dict[int, StepTime]]:
-    """Yields what `timed` finds in one task."""
-    list(numbers)  # a task that leaves input unread costs its worker
-    yield timed(task, measure)
+    """Measure the step time by batch size inside one Spark task."""
+    list(numbers)  # Spark does not reuse a Python worker that leaves its input unread
+    yield measure_batch_sizes(task, measure)
 
 
-def _links(config: Config, trials: Sequence[NetworkTrial]) -> LinksConfig:
-    supposed = config.simulate.link
+def _links_from_trials(config: Config, trials: Sequence[NetworkTrial]) -> LinksConfig:
+    assumed = config.simulate.link
     if not trials:
-        return LinksConfig(supposed)
+        return LinksConfig(assumed)
     between, within = trials[0].between, trials[0].within
     return LinksConfig(
-        supposed if between is None else _link(between),
-        None if within is None else _link(within),
+        assumed if between is None else _to_link_config(between),
+        None if within is None else _to_link_config(within),
     )
 
 
-def _link(cost: LinkCost) -> LinkConfig:
+def _to_link_config(cost: LinkCost) -> LinkConfig:
     return LinkConfig(cost.alpha * 1e6, 8e-9 / cost.beta, cost.gamma)
 
 
-def _job_s(context: SparkContext, tasks: int) -> float:
-    """Seconds of a job that does nothing: the fastest of several, since the first ones meet a cold JVM."""
+def _time_empty_job(context: SparkContext, tasks: int) -> float:
+    """Return the duration of the fastest of several empty Spark jobs. The first ones warm up the JVM."""
     laps = []
     for _ in range(JOBS):
         start = time.perf_counter()
-        run(context, _nothing, tasks)
+        run(context, _noop, tasks)
         laps.append(time.perf_counter() - start)
     return min(laps)
 
 
-def _nothing(numbers: Iterable[int]) -> Iterator[int]:
+def _noop(numbers: Iterable[int]) -> Iterator[int]:
     return iter(list(numbers))
 
 
 def session_of(data: Any) -> SparkSession | None:
-    """The session of a DataFrame; None for other data. Errors: ConfigError for one of Spark Connect."""
+    """Return a Spark DataFrame's session, or None for other data. Raise ConfigError for Spark Connect."""
     if not isinstance(data, DataFrame):
         return None
     if is_connect(data.sparkSession):
-        raise ConfigError("a cluster is measured from inside: run jobs/plan.py there by spark-submit.")
+        raise ConfigError("Planning cannot benchmark a cluster over Spark Connect. Use `sparkdl submit plan` instead.")
     return data.sparkSession

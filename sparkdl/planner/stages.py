@@ -1,4 +1,4 @@
-"""The models that no worker holds alone: in how many stages they train fastest."""
+"""Choice of the number of pipeline stages for models that do not fit one worker."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 from sparkdl.config import Config
 from sparkdl.errors import ConfigError
-from sparkdl.free_memory import BASE_BYTES
 from sparkdl.planner.conditions import Conditions
 from sparkdl.planner.scaling import ScalingRow, rows_under
+from sparkdl.resources import BASE_BYTES
 from sparkdl.strategies import ModelParallel
 from sparkdl.train import Task
 
@@ -20,30 +20,30 @@ MODE = "model_parallel"
 
 
 class StageRow(NamedTuple):
-    """A number of workers, with the number of stages that is best there."""
+    """The simulation result for one worker count, with its best number of pipeline stages."""
 
     row: ScalingRow
     stages: int
 
 
 def stage_rows(conditions: Conditions, config: Config, task: Task, workers: Sequence[int]) -> Iterator[StageRow]:
-    """For each number of workers for which there is a division into stages that fit them, the fastest one."""
-    own = config.strategy if isinstance(config.strategy, ModelParallel) else ModelParallel()
+    """Yield the fastest pipeline split for each worker count, skipping counts for which no split fits."""
+    base = config.strategy if isinstance(config.strategy, ModelParallel) else ModelParallel()
     free = conditions.memory_bytes
-    if free is not None and not own.memory_gb:
-        own = replace(own, memory_gb=max(free - BASE_BYTES, 1) / 1e9)
-    given = isinstance(config.strategy, ModelParallel) and own.pipeline != "auto"
-    counts = [own.stages] if given else [2, 4, 8, 16]
+    if free is not None and not base.memory_gb:
+        base = replace(base, memory_gb=max(free - BASE_BYTES, 1) / 1e9)
+    fixed = isinstance(config.strategy, ModelParallel) and base.pipeline != "auto"
+    counts = [base.stages] if fixed else [2, 4, 8, 16]
     for size in workers:
-        found = []
+        candidates = []
         for stages in counts:
-            strategy = replace(own, pipeline=stages)
+            strategy = replace(base, pipeline=stages)
             try:
-                if size % (stages * own.tensor) == 0 and size > 1:
+                if size % (stages * base.tensor) == 0 and size > 1:
                     strategy.check(task, size)
                     (row,) = rows_under(conditions, MODE, replace(config, strategy=strategy), task, [size])
-                    found.append(StageRow(row, stages))
+                    candidates.append(StageRow(row, stages))
             except ConfigError:
                 continue  # too few layers, or too little memory
-        if found:
-            yield max(found, key=lambda each: each.row.samples_per_s)
+        if candidates:
+            yield max(candidates, key=lambda each: each.row.samples_per_s)

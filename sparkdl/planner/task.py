@@ -1,4 +1,4 @@
-"""What a configuration would train: the planner and the simulator ask before anybody prepares the data."""
+"""Construction of a configuration's model and training setup for planning, without starting a fit."""
 
 from __future__ import annotations
 
@@ -16,22 +16,25 @@ __all__ = ["planned_task"]
 
 
 def planned_task(config: Config, data: Any = None) -> Task:
-    """The task of a fit with this configuration, on one worker.
+    """Build the single-worker fit specification for a configuration.
 
-    data: the training rows, a DataFrame or Arrow data; by default those of `data.train`, on this machine. They are read
-    where `data.shape` and `data.classes` do not say what the network must be. Else the task's numbers of rows are made
-    up. Errors: DataError, ConfigError where the data cannot be read, or network and data do not go together.
+    `data`, by default `data.train`, is read only if `data.shape` and `data.classes` do not determine the model.
+    Otherwise the row counts in the result are placeholders.
+
+    Raises:
+        ConfigError: If the network does not fit the data.
+        DataError: If the data cannot be read.
     """
     settings = config.training
     loss, optimizer, schedule = map(config.chosen, ("loss", "optimizer", "schedule"))
-    wanted = FitSettings(config.model, loss, optimizer, schedule, settings.settings, settings.metrics)
-    spec = wanted.spec(config.data.spec, config.data.valid is not None)
-    info = None if wanted.recipe else _given(config, spec)
-    return wanted.task(info or _read(config, spec, data), 1)[0]
+    fit_settings = FitSettings(config.model, loss, optimizer, schedule, settings.settings, settings.metrics)
+    spec = fit_settings.spec(config.data.spec, config.data.valid is not None)
+    info = None if fit_settings.recipe else _info_from_config(config, spec)
+    return fit_settings.task(info or _info_from_data(config, spec, data), 1)[0]
 
 
-def _given(config: Config, spec: DataSpec) -> DataInfo | None:
-    """What the configuration says of the data; None where that is not enough."""
+def _info_from_config(config: Config, spec: DataSpec) -> DataInfo | None:
+    """Describe the dataset from the configuration alone, or return None if the data must be read."""
     data, training = config.data, config.training.settings
     shape, classes = spec.shape, data.classes
     if data.synthetic is not None:
@@ -39,19 +42,21 @@ def _given(config: Config, spec: DataSpec) -> DataInfo | None:
     if shape is None or classes is None or (spec.target == "values" and data.synthetic is None):
         return None
     rows = max(data.synthetic or 0, training.batch_size * training.accumulate * (training.steps_per_epoch or 1))
-    known: dict[str, Any] = {"target_shape": (len(classes),)}
+    target_fields: dict[str, Any] = {"target_shape": (len(classes),)}
     if spec.target == "classes":
-        known = {"target_shape": (), "labels": LabelMap(tuple(classes)), "class_counts": (rows,) * len(classes)}
-    return DataInfo(spec, shape, train_counts=(rows,), valid_counts=(0,), preprocess=Preprocess(spec.dtype), **known)
+        target_fields = {"target_shape": (), "labels": LabelMap(tuple(classes)), "class_counts": (rows,) * len(classes)}
+    return DataInfo(
+        spec, shape, train_counts=(rows,), valid_counts=(0,), preprocess=Preprocess(spec.dtype), **target_fields
+    )
 
 
-def _read(config: Config, spec: DataSpec, rows: Any) -> DataInfo:
-    """What the training rows say of themselves."""
+def _info_from_data(config: Config, spec: DataSpec, rows: Any) -> DataInfo:
+    """Describe the dataset by reading the training data."""
     rows = config.data.train if rows is None else rows
     if rows is None:
         raise ConfigError(
-            "the data must say what the network is built for. Name them in data.train, or give data.shape and "
-            "data.classes; a table's columns are always read."
+            "Planning needs the model's input shape and classes. Set data.train, or set data.shape and data.classes. "
+            "Tabular models always need data.train."
         )
     labels = None if config.data.classes is None else LabelMap(config.data.classes)
     try:
@@ -59,5 +64,5 @@ def _read(config: Config, spec: DataSpec, rows: Any) -> DataInfo:
             return shards.info
     except DataError as e:
         raise DataError(
-            f"data.train says what the network must be, but {e} With data.shape and data.classes it is not read."
+            f"Cannot infer the model's shape from data.train: {e} Set data.shape and data.classes to skip reading it."
         ) from e

@@ -1,16 +1,16 @@
-"""A discrete-event simulator of training modes on clusters of any size, with the schedules that training uses."""
+"""A discrete-event simulator of training strategies on clusters of any size, using the real collective schedules."""
 
 from __future__ import annotations
 
+from sparkdl.simulate.base import Passes, SimulatedMode
 from sparkdl.simulate.cluster import ETHERNET, Cluster, Compute
 from sparkdl.simulate.collective import Collective
 from sparkdl.simulate.gossip import SimulatedAsyncGossip, SimulatedGossip
-from sparkdl.simulate.memory import SimulatedSharedMemory
-from sparkdl.simulate.modes import SimulatedAllReduce, SimulatedAveraging, SimulatedThroughDriver
+from sparkdl.simulate.hogwild import SimulatedSharedMemory
 from sparkdl.simulate.pipeline import SimulatedPipeline
 from sparkdl.simulate.run import SimulationReport, Staleness, Throughput, simulate
 from sparkdl.simulate.server import SimulatedServers
-from sparkdl.simulate.setting import Passes, SimulatedMode
+from sparkdl.simulate.synchronous import SimulatedAllReduce, SimulatedAveraging, SimulatedThroughDriver
 
 __all__ = [
     "ETHERNET",

@@ -1,4 +1,4 @@
-"""Simulated clusters: their workers, links, and times of computation."""
+"""Descriptions of a simulated cluster and of its workers' compute times."""
 
 from __future__ import annotations
 
@@ -9,20 +9,23 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.cost import LinkCost
-from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, NON_NEGATIVE, POSITIVE, UNIT, Interval, check_fields
 
 __all__ = ["ETHERNET", "Cluster", "Compute"]
 
 ETHERNET = LinkCost(alpha=50e-6, beta=8e-10, gamma=1e-10)
-"""10 Gbit/s, 50 us a message, sums at 10 GB/s."""
+"""The default link: 10 Gbit/s, 50 us of latency, and reduction at 10 GB/s."""
 
 
 @dataclass(frozen=True)
 class Cluster:
-    """`workers` ranks, `per_host` consecutive ones on each host; a host sends and receives one message at a time.
+    """A simulated cluster. Each host sends one message and receives one message at a time.
 
-    link: between hosts. within: between the ranks of one host, by default as `link`. See `comm.cost.LinkCost`.
+    Args:
+        workers: Number of ranks.
+        link: Link cost between hosts.
+        per_host: Number of consecutive ranks on each host.
+        within: Link cost within a host. Defaults to `link`.
     """
 
     workers: int = field(metadata=COUNT)
@@ -35,20 +38,26 @@ class Cluster:
 
     @property
     def hosts(self) -> tuple[int, ...]:
-        """The host of each rank."""
+        """The host index of each rank."""
         return tuple(rank // self.per_host for rank in range(self.workers))
 
     def between(self, a: int, b: int) -> LinkCost:
-        """The link between two ranks."""
+        """Return the cost of the link between ranks `a` and `b`."""
         return self.within if self.within and a // self.per_host == b // self.per_host else self.link
 
 
 @dataclass(frozen=True)
 class Compute:
-    """How long a local step takes: `seconds` on average, spread as `distribution` with coefficient of variation `cv`.
+    """The distribution of a simulated worker's compute time per step.
 
-    The first `stragglers` workers always take `slowdown` times as long. With probability `pause` a step takes `pause_s`
-    more (garbage collection, other processes).
+    Args:
+        seconds: Mean compute time.
+        distribution: Shape of the distribution.
+        cv: Coefficient of variation, for "normal" and "lognormal".
+        stragglers: Number of permanently slow workers, starting from rank 0.
+        slowdown: Factor by which stragglers are slower.
+        pause: Probability that a step is delayed, for example by garbage collection.
+        pause_s: Length of that delay in seconds.
     """
 
     seconds: float = field(default=1.0, metadata=POSITIVE)
@@ -61,14 +70,18 @@ class Compute:
 
     def __post_init__(self) -> None:
         check_fields(self)
-        if self.distribution not in ("constant", "normal", "lognormal", "exponential"):
-            raise InvalidValueError(
-                f"Compute(distribution={self.distribution!r}): distribution must be constant, normal, lognormal or "
-                "exponential."
-            )
 
     def draw(self, rng: np.random.Generator, workers: int, steps: int) -> Array:
-        """Draws the seconds (steps, workers) of independent steps."""
+        """Sample independent compute times.
+
+        Args:
+            rng: The source of randomness.
+            workers: Number of workers.
+            steps: Number of steps.
+
+        Returns:
+            Times in seconds, shape (steps, workers).
+        """
         shape, spread = (steps, workers), np.sqrt(np.log1p(self.cv**2))
         if self.distribution == "normal":
             seconds = self.seconds * np.maximum(0, 1 + self.cv * rng.standard_normal(shape))

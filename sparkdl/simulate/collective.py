@@ -1,4 +1,4 @@
-"""Simulated collectives of workers that begin at different times."""
+"""Simulation of collectives whose ranks start at different times."""
 
 from __future__ import annotations
 
@@ -10,43 +10,43 @@ from typing import Protocol
 
 import numpy as np
 
+from sparkdl._text import suggest
 from sparkdl._typing import Array
 from sparkdl.comm.arena_allreduce import is_short
 from sparkdl.comm.collectives import SEGMENT_BYTES
 from sparkdl.comm.cost import COSTS, best_segment, shared_cost
 from sparkdl.comm.schedules import ALLREDUCE, HierarchicalSchedule
-from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, planned
+from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, materialize_steps
 from sparkdl.comm.topology import Hosts
 from sparkdl.errors import InvalidValueError
-from sparkdl.simulate.choice import CHOSEN, chosen
+from sparkdl.simulate.choice import AUTOMATIC_NAMES, resolve_algorithm
 from sparkdl.simulate.cluster import Cluster
 from sparkdl.simulate.lockstep import ROTATIONAL, LockstepRow, advance, lockstep_rows, rotated_rows
 from sparkdl.simulate.ports import finish_times
 
 __all__ = ["Collective", "CollectiveStep", "TimedSchedule", "TimedSharedMemory"]
 
-ITEM = 4  # bytes of an element: float32
-MANY, TOO_MANY = 20_000, 400_000  # messages: a schedule with more is simulated a few times only, or not at all
-SIMULATED = 3
+ITEM_BYTES = 4  # bytes of an element: float32
+MAX_EXACT_MESSAGES, MAX_SIMULATED_MESSAGES = 20_000, 400_000  # message counts; see TimedSchedule
+SAMPLE_RUNS = 3
 
 
 class CollectiveStep(Protocol):
-    """An operation of all ranks; `sent_bytes` are those of a rank, on average."""
+    """A simulated collective operation. `sent_bytes` is the mean traffic per rank."""
 
     def finish(self, starts: Array) -> Array:
-        """When each rank is done (P,), if they begin at `starts` (P,)."""
+        """Return each rank's finish time (P,), given its start time (P,)."""
 
     @property
     def sent_bytes(self) -> float: ...
 
 
 class TimedSchedule:
-    """The time of a schedule over `count` elements of `itemsize` bytes.
+    """A simulated collective schedule over `count` elements of `itemsize` bytes.
 
-    A schedule of many messages whose ranks do not move in step is simulated a few times; after that it is assumed to
-    take their average, from the begin of the last rank on. With even more messages `formula` gives the time, if there
-    is one; it is exact for ranks that begin together. rotational: rank r does what rank 0 does, with peers r further
-    on.
+    Schedules that do not run in lockstep are slow to simulate. Above MAX_EXACT_MESSAGES, the mean duration of the first
+    few runs is reused. Above MAX_SIMULATED_MESSAGES, `formula` is used if given; it is exact for ranks that start
+    together. `rotational` means that rank r acts like rank 0 with all peers shifted by r.
     """
 
     def __init__(
@@ -55,42 +55,42 @@ class TimedSchedule:
         cluster: Cluster,
         count: int,
         segment: int,
-        itemsize: float = ITEM,
+        itemsize: float = ITEM_BYTES,
         formula: Callable[[], float] | None = None,
         rotational: bool = False,
     ) -> None:
         self.schedule, self.cluster = schedule, cluster
         self.count, self.segment, self.itemsize = count, segment, itemsize
         self.formula, self.rotational = formula, rotational
-        self._lags: list[float] = []
+        self._durations: list[float] = []
 
     def finish(self, starts: Array) -> Array:
         if self._rows is not None:
             return advance(self._rows, starts)
-        if self._messages > TOO_MANY and self.formula is not None:
-            lag = self.formula()
-        elif self._messages <= MANY or len(self._lags) < SIMULATED:
+        if self._messages > MAX_SIMULATED_MESSAGES and self.formula is not None:
+            duration = self.formula()
+        elif self._messages <= MAX_EXACT_MESSAGES or len(self._durations) < SAMPLE_RUNS:
             ends = np.array(finish_times(self._plans, self.itemsize, self.cluster, starts))
-            self._lags.append(float(ends.max() - starts.max()))
+            self._durations.append(float(ends.max() - starts.max()))
             return ends
         else:
-            lag = mean(self._lags)
-        return np.full_like(starts, starts.max() + lag)
+            duration = mean(self._durations)
+        return np.full_like(starts, starts.max() + duration)
 
     @cached_property
     def sent_bytes(self) -> float:
-        """As in `CollectiveStep`; for rings and chains, what a rank in the middle sends."""
-        alike = self.rotational or self._messages > TOO_MANY
-        plans = [self._plan(self.cluster.workers // 2)] if alike else self._plans
+        """The mean bytes sent per rank. Rings and very large schedules use the middle rank."""
+        use_middle_rank = self.rotational or self._messages > MAX_SIMULATED_MESSAGES
+        plans = [self._plan(self.cluster.workers // 2)] if use_middle_rank else self._plans
         elements = sum(send.stop - send.start for steps in plans for step in steps for send in step.sends)
         return elements * self.itemsize / len(plans)
 
     def _plan(self, rank: int) -> tuple[ScheduleStep, ...]:
-        return planned(self.schedule, rank, self.cluster.workers, self.count, self.segment)
+        return materialize_steps(self.schedule, rank, self.cluster.workers, self.count, self.segment)
 
     @cached_property
     def _messages(self) -> int:
-        """Their approximate number."""
+        """The approximate number of messages sent by all ranks."""
         size = self.cluster.workers
         return size * sum(len(step.sends) for step in self._plan(size // 2))
 
@@ -102,60 +102,79 @@ class TimedSchedule:
     def _rows(self) -> list[LockstepRow] | None:
         if self.rotational:
             return rotated_rows(self.schedule, self.count, self.segment, self.itemsize, self.cluster)
-        return lockstep_rows(self._plans, self.itemsize, self.cluster) if self._messages <= TOO_MANY else None
+        return (
+            lockstep_rows(self._plans, self.itemsize, self.cluster)
+            if self._messages <= MAX_SIMULATED_MESSAGES
+            else None
+        )
 
 
 class TimedSharedMemory:
-    """The time of the allreduce in shared memory: that of its formula, from the begin of the last rank on."""
+    """A simulated shared-memory allreduce, which takes its predicted time after the last rank arrives."""
 
     def __init__(self, cluster: Cluster, nbytes: float) -> None:
         self.hosts = Hosts.of(cluster.hosts)
         within, short = cluster.within or cluster.link, is_short(cluster.workers, int(nbytes))
-        self.lag = shared_cost(self.hosts, nbytes, within, cluster.link, short)
+        self.duration = shared_cost(self.hosts, nbytes, within, cluster.link, short)
         count = len(self.hosts.members)
         self.sent_bytes = 2 * (count - 1) / count * nbytes / self.hosts.leaders
 
     def finish(self, starts: Array) -> Array:
-        return np.full_like(starts, starts.max() + self.lag)
+        return np.full_like(starts, starts.max() + self.duration)
 
 
 class Collective:
-    """An allreduce of `nbytes` by the named algorithm.
+    """A simulated allreduce.
 
-    Names are those of `comm.schedules.ALLREDUCE`, "hierarchical" (one leader a host) and "hierarchical_sliced",
-    "shared" (in the hosts' shared memory), and "auto" and "fastest", which choose as `AllReducer` would.
+    Args:
+        algorithm: An algorithm name that `AllReducer` accepts, or "auto" or "fastest" to choose as it would.
+        cluster: The simulated cluster.
+        nbytes: Size of the vector in bytes.
+
+    Raises:
+        ValueError: If the algorithm is unknown.
     """
 
     def __init__(self, algorithm: str, cluster: Cluster, nbytes: float) -> None:
-        self.algorithm, self.cluster = chosen(algorithm, cluster, nbytes), cluster
-        self._step = self._made(nbytes)
+        self.algorithm, self.cluster = resolve_algorithm(algorithm, cluster, nbytes), cluster
+        self._step = self._build_step(nbytes)
 
     def finish(self, starts: Array) -> Array:
-        """As `CollectiveStep.finish`."""
+        """Simulate one allreduce.
+
+        Args:
+            starts: Each rank's start time in seconds, shape (workers,).
+
+        Returns:
+            Each rank's finish time.
+        """
         return starts if self.cluster.workers == 1 else self._step.finish(starts)
 
     @property
     def sent_bytes(self) -> float:
-        """As `CollectiveStep.sent_bytes`."""
+        """The mean bytes sent per rank in one allreduce."""
         return self._step.sent_bytes if self.cluster.workers > 1 else 0.0
 
-    def _made(self, nbytes: float) -> CollectiveStep:
+    def _build_step(self, nbytes: float) -> CollectiveStep:
         cluster, size, hosts = self.cluster, self.cluster.workers, Hosts.of(self.cluster.hosts)
         if self.algorithm == "shared":
             return TimedSharedMemory(cluster, nbytes)
-        found = ALLREDUCE | {"hierarchical": HierarchicalSchedule(hosts), "hierarchical_sliced": _sliced(hosts)}
-        if self.algorithm not in found:
-            known = ", ".join((*found, "shared", *CHOSEN))
-            raise InvalidValueError(f"no allreduce algorithm is called {self.algorithm!r}; there are {known}")
-        schedule = found[self.algorithm]
-        # A multiple of the ranks: their chunks are equal, which they are to one element anyway.
-        count = -(-math.ceil(nbytes / ITEM) // size) * size
-        wanted = best_segment(size, nbytes, cluster.link) if self.algorithm == "chain" else SEGMENT_BYTES
-        segment = max(1, int(wanted / ITEM))
+        schedules = ALLREDUCE | {
+            "hierarchical": HierarchicalSchedule(hosts),
+            "hierarchical_sliced": _sliced_schedule(hosts),
+        }
+        if self.algorithm not in schedules:
+            hint = suggest(self.algorithm, (*schedules, "shared", *AUTOMATIC_NAMES))
+            raise InvalidValueError(f"Unknown allreduce algorithm {self.algorithm!r}. {hint}")
+        schedule = schedules[self.algorithm]
+        # Round up to a multiple of the rank count, so that all chunks are equal.
+        count = -(-math.ceil(nbytes / ITEM_BYTES) // size) * size
+        segment_bytes = best_segment(size, nbytes, cluster.link) if self.algorithm == "chain" else SEGMENT_BYTES
+        segment = max(1, int(segment_bytes / ITEM_BYTES))
         cost = COSTS.get(self.algorithm)
-        formula = cost and partial(cost, size, count * ITEM, cluster.link, segment * ITEM)
-        return TimedSchedule(schedule, cluster, count, segment, ITEM, formula, schedule in ROTATIONAL)
+        formula = cost and partial(cost, size, count * ITEM_BYTES, cluster.link, segment * ITEM_BYTES)
+        return TimedSchedule(schedule, cluster, count, segment, ITEM_BYTES, formula, schedule in ROTATIONAL)
 
 
-def _sliced(hosts: Hosts) -> CollectiveSchedule:
+def _sliced_schedule(hosts: Hosts) -> CollectiveSchedule:
     return HierarchicalSchedule(hosts, hosts.leaders)

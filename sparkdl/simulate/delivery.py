@@ -1,4 +1,4 @@
-"""Simulates messages that are all ready at once and may be received in any order."""
+"""Simulation of messages that are all ready at once and can be received in any order."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["SimulatedMessage", "deliver"]
 
 
 class SimulatedMessage(NamedTuple):
-    """`nbytes` from one rank to another."""
+    """A simulated message of `nbytes` from one rank to another."""
 
     sender: int
     receiver: int
@@ -21,19 +21,19 @@ class SimulatedMessage(NamedTuple):
 
 
 def deliver(messages: Sequence[Sequence[SimulatedMessage]], cluster: Cluster, starts: Array) -> list[float]:
-    """Returns when each rank has sent and received everything, if they begin at `starts` (P,); row r is sent by rank r.
+    """Return each rank's finish time, given its start time and the list of messages that it sends.
 
-    The rules are those of `ports`. A message that waits for its receiver does not delay others. Of those that wait for
-    the same port, the first of the ranks' rows are sent first. Receivers reduce messages in the order of arrival.
+    The network model is that of `sparkdl.simulate.ports`. A blocked message does not delay its sender's other messages.
+    Competing messages are served by their position in the senders' lists, and are reduced in order of arrival.
     """
     return _Delivery(messages, cluster, starts).run()
 
 
 class _Delivery:
-    """Ports by number: those of ranks to send and to receive, then those of hosts.
+    """The event loop that delivers unordered messages through the ports of ranks and hosts.
 
-    A message whose port is busy joins that port's queue. Only one message of each queue is among the events, at the
-    time when the port is free: so a port with thousands of messages in its queue wakes one of them at a time.
+    Ports are numbered in the order rank out, rank in, host out, host in. A message queues at a busy port, and only the
+    head of each queue is in the event heap, so long queues stay cheap.
     """
 
     def __init__(self, messages: Sequence[Sequence[SimulatedMessage]], cluster: Cluster, starts: Array) -> None:
@@ -43,7 +43,7 @@ class _Delivery:
         self.host_out, self.host_in = 2 * self.size, 2 * self.size + count
         self.messages = [(position, message) for row in messages for position, message in enumerate(row)]
         self.queues: dict[int, list[tuple[int, int]]] = {}
-        # When it can begin, its position in its row, its number, and the port whose queue it represents, or -1.
+        # (earliest start, position in the sender's list, message index, port whose queue it heads or -1)
         self.events: list[tuple[float, int, int, int]] = []
 
     def run(self) -> list[float]:
@@ -57,14 +57,14 @@ class _Delivery:
             ports = self._ports(message)
             busy = max(ports, key=self.free.__getitem__)
             if self.free[busy] <= when:
-                self._carry(message, ports, when)
+                self._transmit(message, ports, when)
             elif busy == port:
                 heapq.heappush(self.events, (self.free[port], position, number, port))
                 continue
             else:
-                self._wait(busy, position, number)
+                self._enqueue(busy, position, number)
             if port >= 0:
-                self._next(port, when)
+                self._schedule_next(port, when)
         return [max(out, into) for out, into in zip(self.free[: self.size], self.free[self.size :], strict=False)]
 
     def _ports(self, message: SimulatedMessage) -> tuple[int, ...]:
@@ -74,7 +74,7 @@ class _Delivery:
             return a, self.size + b
         return a, self.size + b, self.host_out + here, self.host_in + there
 
-    def _carry(self, message: SimulatedMessage, ports: tuple[int, ...], start: float) -> None:
+    def _transmit(self, message: SimulatedMessage, ports: tuple[int, ...], start: float) -> None:
         a, b, nbytes = message
         alpha, beta, gamma = self.cluster.between(a, b)
         end = start + alpha + nbytes * beta
@@ -82,7 +82,7 @@ class _Delivery:
             self.free[port] = end
         self.free[self.size + b] = end + nbytes * gamma
 
-    def _wait(self, port: int, position: int, number: int) -> None:
+    def _enqueue(self, port: int, position: int, number: int) -> None:
         queue = self.queues.get(port)
         if queue is None:
             self.queues[port] = []
@@ -90,8 +90,8 @@ class _Delivery:
         else:
             heapq.heappush(queue, (position, number))
 
-    def _next(self, port: int, now: float) -> None:
-        """Put the next message of the port's queue among the events."""
+    def _schedule_next(self, port: int, now: float) -> None:
+        """Move the next message in a port's queue to the event heap."""
         if queue := self.queues[port]:
             position, number = heapq.heappop(queue)
             heapq.heappush(self.events, (max(now, self.free[port]), position, number, port))

@@ -1,4 +1,4 @@
-"""Simulated sums over all workers, compressed or not, and modes in which all workers wait for them."""
+"""Simulation of gradient reduction, with or without compression, in synchronous strategies."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ import numpy as np
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.schedules import RingAllgather, cuts
 from sparkdl.comm.schedules.base import Recv, ScheduleStep, Send
+from sparkdl.simulate.base import SimulatedOutcome, SimulationInputs
 from sparkdl.simulate.collective import Collective, CollectiveStep, TimedSchedule
-from sparkdl.simulate.setting import Setting, SimulatedOutcome
 
 __all__ = ["direct_reduce_scatter", "message_bytes", "reduction_steps", "synchronous_outcome"]
 
-SCALARS_BYTES = 16  # bytes of the few numbers that ranks exchange before a sum, and of a message's length
+SCALARS_BYTES = 16  # size of the scalars exchanged with a reduction, such as counts and message lengths
 
 
 def direct_reduce_scatter(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
-    """Reduce-scatter in which every rank sends chunk r directly to rank r, the next rank's first."""
+    """Yield a rank's steps for a reduce-scatter that sends chunk r directly to rank r."""
     bounds = cuts(count, size)
     for shift in range(1, size):
         to, source = (rank + shift) % size, (rank - shift) % size
@@ -27,8 +27,8 @@ def direct_reduce_scatter(rank: int, size: int, count: int, segment: int) -> Ite
         yield ScheduleStep((send,), (Recv(source, bounds[rank], bounds[rank + 1], "reduce"),))
 
 
-def message_bytes(setting: Setting, compressor: Compressor) -> tuple[float, float]:
-    """Returns the bytes of a rank's message, and of what is not compressed."""
+def message_bytes(setting: SimulationInputs, compressor: Compressor) -> tuple[float, float]:
+    """Return the sizes in bytes of a rank's gradient message and of the uncompressed remainder."""
     size = setting.trainable
     if isinstance(compressor, Uncompressed):
         return setting.nbytes, 0.0
@@ -36,12 +36,9 @@ def message_bytes(setting: Setting, compressor: Compressor) -> tuple[float, floa
 
 
 def reduction_steps(
-    setting: Setting, algorithm: str, compressor: Compressor, share: float = 1.0
+    setting: SimulationInputs, algorithm: str, compressor: Compressor, share: float = 1.0
 ) -> list[CollectiveStep]:
-    """Returns the operations that together sum the vector over all ranks (see `comm.compress.exchange`).
-
-    share: which part of it they sum.
-    """
+    """Return the simulated collectives that sum the fraction `share` of the gradient across ranks."""
     cluster, size = setting.cluster, setting.cluster.workers
     if isinstance(compressor, Uncompressed) or size == 1:
         return [Collective(algorithm, cluster, setting.nbytes * share)]
@@ -50,21 +47,21 @@ def reduction_steps(
     if compressor.route in ("dense", "reduce"):
         return [Collective(algorithm, cluster, sent), rest_sum]
     if compressor.route == "gather":
-        lengths, messages = (_gathering(setting, nbytes) for nbytes in (SCALARS_BYTES / 2, sent))
+        lengths, messages = (_build_allgather(setting, nbytes) for nbytes in (SCALARS_BYTES / 2, sent))
         return [lengths, messages, rest_sum]
     chunk = compressor.nbytes(math.ceil(setting.trainable * share / size), setting.itemsize)
     # One element stands for a chunk: all have the same length.
     scatter = TimedSchedule(direct_reduce_scatter, cluster, size, 1, chunk, rotational=True)
-    return [scatter, _gathering(setting, chunk), rest_sum]
+    return [scatter, _build_allgather(setting, chunk), rest_sum]
 
 
-def _gathering(setting: Setting, nbytes: float) -> TimedSchedule:
-    """An allgather of one message of every rank."""
+def _build_allgather(setting: SimulationInputs, nbytes: float) -> TimedSchedule:
+    """Build a simulated ring allgather of `nbytes` per rank."""
     return TimedSchedule(RingAllgather(), setting.cluster, setting.cluster.workers, 1, nbytes, rotational=True)
 
 
-def synchronous_outcome(setting: Setting, parts: Sequence[CollectiveStep], period: int) -> SimulatedOutcome:
-    """The outcome where all workers carry out `parts` together after every `period` local steps."""
+def synchronous_outcome(setting: SimulationInputs, parts: Sequence[CollectiveStep], period: int) -> SimulatedOutcome:
+    """Simulate workers that run the collectives `parts` together after every `period` local steps."""
     size, count = setting.cluster.workers, -(-setting.steps // period)
     clocks, waited = np.zeros(size), 0.0
     for _ in range(count):
@@ -73,5 +70,5 @@ def synchronous_outcome(setting: Setting, parts: Sequence[CollectiveStep], perio
         for part in parts:
             clocks = part.finish(clocks)
     sent = sum(part.sent_bytes for part in parts) / period if size > 1 else 0.0
-    staleness = np.arange(period if size > 1 else 1)  # a lone worker misses nothing
+    staleness = np.arange(period if size > 1 else 1)  # a single worker is never stale
     return SimulatedOutcome(size * count * period, float(clocks.max()), sent, staleness, waited / (count * period))

@@ -1,4 +1,4 @@
-"""Simulated gossip: a worker waits only for its neighbours, or for one of them."""
+"""Simulation of synchronous and asynchronous gossip."""
 
 from __future__ import annotations
 
@@ -12,23 +12,27 @@ from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.gossip import Bipartite, Ring, Topology
 from sparkdl.comm.schedules import tree_broadcast
 from sparkdl.fields import COUNT, NATURAL
+from sparkdl.simulate.base import SimulatedMode, SimulatedOutcome, SimulationInputs
 from sparkdl.simulate.collective import TimedSchedule
 from sparkdl.simulate.delivery import SimulatedMessage, deliver
 from sparkdl.simulate.exchange import SCALARS_BYTES, message_bytes
 from sparkdl.simulate.lockstep import advance, shift_row
 from sparkdl.simulate.ports import Ports
-from sparkdl.simulate.setting import Setting, SimulatedMode, SimulatedOutcome
 
 __all__ = ["SimulatedAsyncGossip", "SimulatedGossip"]
 
-MAX_MESSAGES = 200_000  # of one mixing; with more, ranks whose topology is rotational send to one target after another
+MAX_MESSAGES = 200_000  # above this many messages per round, rotational topologies are approximated in lockstep
 
 
 @dataclass(frozen=True)
 class SimulatedGossip(SimulatedMode):
-    """After every `period` steps a worker mixes its weights with those of its neighbours, and waits for them alone.
+    """Simulated synchronous gossip, in which a worker waits only for its neighbors.
 
-    Every `listen` steps (0: never) rank 0 tells all whether to go on, by a tree broadcast.
+    Args:
+        topology: The communication graph.
+        period: Local steps between exchanges.
+        compressor: The compressor for the exchanged vectors.
+        listen: Steps between rank 0's broadcasts of the stop flag. 0 disables them.
     """
 
     topology: Topology = field(default_factory=Ring)
@@ -36,7 +40,7 @@ class SimulatedGossip(SimulatedMode):
     compressor: Compressor = field(default_factory=Uncompressed)
     listen: int = field(default=0, metadata=NATURAL)
 
-    def run(self, setting: Setting) -> SimulatedOutcome:
+    def run(self, setting: SimulationInputs) -> SimulatedOutcome:
         size, decision = setting.cluster.workers, None
         if self.listen and size > 1:
             decision = TimedSchedule(tree_broadcast, setting.cluster, 1, 1, 1)
@@ -45,7 +49,7 @@ class SimulatedGossip(SimulatedMode):
         for step, seconds in enumerate(setting.draw(setting.steps), 1):
             clocks = starts = clocks + seconds
             if step % self.period == 0:
-                clocks, count = self._mixed(setting, clocks, step // self.period, nbytes)
+                clocks, count = self._simulate_round(setting, clocks, step // self.period, nbytes)
                 messages += count
             if decision is not None and step % self.listen == 0:
                 clocks = decision.finish(clocks)
@@ -55,8 +59,10 @@ class SimulatedGossip(SimulatedMode):
         total = size * setting.steps
         return SimulatedOutcome(total, float(clocks.max()), sent, np.arange(self.period), waited / setting.steps)
 
-    def _mixed(self, setting: Setting, clocks: Array, round_: int, nbytes: float) -> tuple[Array, int]:
-        """When each rank has mixed, and how many messages that took."""
+    def _simulate_round(
+        self, setting: SimulationInputs, clocks: Array, round_: int, nbytes: float
+    ) -> tuple[Array, int]:
+        """Simulate one gossip round. Return each rank's finish time and the number of messages."""
         cluster, size = setting.cluster, setting.cluster.workers
         first = self.topology(round_, 0, size).targets
         if self.topology.rotational and size * len(first) > MAX_MESSAGES:
@@ -72,26 +78,30 @@ class SimulatedGossip(SimulatedMode):
 
 @dataclass(frozen=True)
 class SimulatedAsyncGossip(SimulatedMode):
-    """After every `period` steps an active worker averages weights with a passive one, whose own steps go on meanwhile.
+    """Simulated asynchronous gossip, in which passive workers keep training during exchanges.
 
-    Active workers that chose the same passive one share its port, and the time that it takes to add up weights.
+    Active workers that pick the same peer share its bandwidth and its reduction time.
+
+    Args:
+        pairs: The choice of peers.
+        period: Local steps between an active worker's exchanges.
     """
 
     pairs: Bipartite = field(default_factory=Bipartite)
     period: int = field(default=1, metadata=COUNT)
 
-    def run(self, setting: Setting) -> SimulatedOutcome:
+    def run(self, setting: SimulationInputs) -> SimulatedOutcome:
         size, period, steps = setting.cluster.workers, self.period, -(-setting.steps // self.period)
         seconds = setting.draw(steps * period).reshape(steps, period, size).sum(axis=1)
         ports = Ports(setting.cluster, np.zeros(size))
         active = [rank for rank in range(size) if self.pairs.active(rank) and size > 1]
-        ends = seconds.sum(axis=0)  # of those that exchange with no other, or are passive
-        # When a message can be on its way, from whom, to whom, and after which of the active one's periods.
+        ends = seconds.sum(axis=0)  # final for passive and unpaired workers
+        # (earliest start, sender, receiver, the active worker's round)
         heap = [(float(seconds[0, a]), a, self._peer(0, a, size), 0) for a in active]
         heapq.heapify(heap)
         while heap:
             when, sender, receiver, step = heapq.heappop(heap)
-            if (start := max(when, ports.ready(sender, receiver))) > when:  # another message was first
+            if (start := max(when, ports.ready(sender, receiver))) > when:  # the port has become busy
                 heapq.heappush(heap, (start, sender, receiver, step))
                 continue
             ports.carry(sender, receiver, start, setting.nbytes, reduced=True)

@@ -1,4 +1,4 @@
-"""Simulates schedules in which all ranks move in step, one message each way at a time, by arrays over the ranks.
+"""Vectorized simulation of schedules in which every rank sends and receives one message per step.
 
 A ring of 4,096 ranks passes 33 million messages; an array for each of its 8,190 steps takes a fraction of a second.
 """
@@ -13,20 +13,17 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.schedules import ring_schedule, segmented_ring_schedule
-from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, planned
+from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, materialize_steps
 from sparkdl.simulate.cluster import Cluster
 
 __all__ = ["ROTATIONAL", "LockstepRow", "advance", "lockstep_rows", "rotated_rows", "shift_row"]
 
 ROTATIONAL: tuple[CollectiveSchedule, ...] = (ring_schedule, segmented_ring_schedule)
-"""Schedules whose rank r does what rank 0 does, with peers r further on, where the ranks' chunks are equal."""
+"""Schedules in which rank r acts like rank 0 with all peers shifted by r, given equal chunks."""
 
 
 class LockstepRow(NamedTuple):
-    """One step: the ranks that each sends to and receives from (P,), and the seconds (P,) of its message.
-
-    reduce_s (P,): seconds to reduce the received message.
-    """
+    """One schedule step for all ranks: arrays of targets, sources, transfer times and reduction times."""
 
     to: Array
     source: Array
@@ -35,7 +32,7 @@ class LockstepRow(NamedTuple):
 
 
 def advance(rows: Sequence[LockstepRow], starts: Array) -> Array:
-    """Returns when each rank is done (P,), if they begin at `starts` (P,)."""
+    """Return each rank's finish time (P,) after the given lockstep steps, given its start time (P,)."""
     free = starts
     for row in rows:
         sent = np.maximum(free, free[row.to]) + row.seconds
@@ -46,31 +43,31 @@ def advance(rows: Sequence[LockstepRow], starts: Array) -> Array:
 def rotated_rows(
     schedule: CollectiveSchedule, count: int, segment: int, itemsize: float, cluster: Cluster
 ) -> list[LockstepRow]:
-    """Returns the rows of a rotational schedule, from rank 0's steps alone; count is a multiple of the ranks."""
+    """Vectorize a rotation-symmetric schedule from rank 0's steps. `count` must be a multiple of the ranks."""
     ranks = np.arange(cluster.workers)
 
     @cache
     def row(to: int, source: int, nbytes: float, reduced: bool) -> LockstepRow:
         peers, sources = (ranks + to) % cluster.workers, (ranks + source) % cluster.workers
-        return _row(peers, sources, np.full(ranks.size, nbytes), np.full(ranks.size, reduced), cluster)
+        return _build_row(peers, sources, np.full(ranks.size, nbytes), np.full(ranks.size, reduced), cluster)
 
     rows = []
-    for (send,), (recv,) in planned(schedule, 0, cluster.workers, count, segment):
+    for (send,), (recv,) in materialize_steps(schedule, 0, cluster.workers, count, segment):
         rows.append(row(send.peer, recv.peer, (send.stop - send.start) * itemsize, recv.how != "copy"))
     return rows
 
 
 def shift_row(shift: int, nbytes: float, cluster: Cluster) -> LockstepRow:
-    """Returns the row in which every rank sends a message to the one `shift` further on, which reduces it."""
+    """Build the step in which each rank r sends `nbytes` to rank r + shift, which reduces them."""
     ranks = np.arange(cluster.workers)
     to, source = (ranks + shift) % cluster.workers, (ranks - shift) % cluster.workers
-    return _row(to, source, np.full(ranks.size, nbytes), np.full(ranks.size, True), cluster)
+    return _build_row(to, source, np.full(ranks.size, nbytes), np.full(ranks.size, True), cluster)
 
 
 def lockstep_rows(
     plans: Sequence[tuple[ScheduleStep, ...]], itemsize: float, cluster: Cluster
 ) -> list[LockstepRow] | None:
-    """Returns the rows of any schedule, or None if its ranks do not move in step, or wait for the port of a host."""
+    """Vectorize a schedule. Return None if the ranks are not in lockstep or compete for a host's link."""
     if len({len(steps) for steps in plans}) != 1:
         return None
     rows = []
@@ -79,15 +76,15 @@ def lockstep_rows(
             return None
         to = np.array([step.sends[0].peer for step in steps])
         source = np.array([step.recvs[0].peer for step in steps])
-        if (source[to] != np.arange(len(plans))).any() or _crowded(to, cluster):
+        if (source[to] != np.arange(len(plans))).any() or _has_host_contention(to, cluster):
             return None
         nbytes = np.array([step.sends[0].stop - step.sends[0].start for step in steps]) * itemsize
         reduced = np.array([step.recvs[0].how != "copy" for step in steps])
-        rows.append(_row(to, source, nbytes, reduced, cluster))
+        rows.append(_build_row(to, source, nbytes, reduced, cluster))
     return rows
 
 
-def _row(to: Array, source: Array, nbytes: Array, reduced: Array, cluster: Cluster) -> LockstepRow:
+def _build_row(to: Array, source: Array, nbytes: Array, reduced: Array, cluster: Cluster) -> LockstepRow:
     ranks = np.arange(to.size)
     same = (ranks // cluster.per_host == to // cluster.per_host) & (cluster.within is not None)
     within, link = cluster.within or cluster.link, cluster.link
@@ -96,8 +93,8 @@ def _row(to: Array, source: Array, nbytes: Array, reduced: Array, cluster: Clust
     return LockstepRow(to, source, seconds, reduced * nbytes[source] * gamma)
 
 
-def _crowded(to: Array, cluster: Cluster) -> bool:
-    """Whether a host has to send or receive two messages at the same time."""
+def _has_host_contention(to: Array, cluster: Cluster) -> bool:
+    """Return whether any host must send, or receive, two messages at the same time."""
     here, there = np.arange(to.size) // cluster.per_host, to // cluster.per_host
     cross = here != there
     return any(np.bincount(hosts[cross], minlength=1).max() > 1 for hosts in (here, there))

@@ -1,9 +1,8 @@
-"""Simulates schedules, message by message, where each rank and each host has ports for one message at a time.
+"""Message-level simulation of schedules. Each rank and host has one send port and one receive port.
 
-The rules are those of `comm.cost`: a message of n bytes holds its sender's and its receiver's port for alpha + n beta,
-and n gamma more at the receiver if it is to be reduced. Ranks that share a host also share its port to other hosts.
-Of the messages that need a port, the one that can begin first gets it; a message does not hold one port while it waits
-for the other.
+As in `comm.cost`, a message of n bytes occupies both ports for alpha + n beta, and the receiver for another n gamma if
+it is reduced. The ranks of a host share its ports to other hosts. A port goes to the message that can start first, and
+a message never holds one port while waiting for another.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ __all__ = ["Ports", "finish_times"]
 
 
 class Ports:
-    """When each port is free."""
+    """The times at which the send and receive ports of each rank and host become free."""
 
     def __init__(self, cluster: Cluster, starts: Array) -> None:
         self.cluster, self.hosts = cluster, cluster.hosts
@@ -29,14 +28,14 @@ class Ports:
         self.shared = cluster.per_host > 1
 
     def ready(self, a: int, b: int) -> float:
-        """When a message from a to b can begin, as things stand."""
+        """Return the earliest time at which a message from rank a to rank b can start."""
         start = max(self.out[a], self.into[b])
         if self.shared and self.hosts[a] != self.hosts[b]:
             start = max(start, self.host_out[self.hosts[a]], self.host_in[self.hosts[b]])
         return start
 
     def carry(self, a: int, b: int, start: float, nbytes: float, reduced: bool) -> None:
-        """Keep the ports busy with a message from a to b, from `start` on."""
+        """Occupy the ports for a message from rank a to rank b that begins at time `start`."""
         alpha, beta, gamma = self.cluster.between(a, b)
         end = start + alpha + nbytes * beta
         self.out[a] = end
@@ -48,12 +47,12 @@ class Ports:
 def finish_times(
     plans: Sequence[tuple[ScheduleStep, ...]], itemsize: float, cluster: Cluster, starts: Array
 ) -> list[float]:
-    """Returns when each rank has carried out its steps of a schedule, if they begin at `starts` (P,)."""
-    return _Run(plans, itemsize, cluster, starts).run()
+    """Return the time at which each rank finishes its schedule steps, given its start time (P,)."""
+    return _ScheduleSimulation(plans, itemsize, cluster, starts).run()
 
 
-class _Run:
-    """The current step of each rank, and the messages that both ends are ready for, by when they can begin."""
+class _ScheduleSimulation:
+    """The event loop that simulates one schedule, always sending the message that can start earliest."""
 
     def __init__(
         self, plans: Sequence[tuple[ScheduleStep, ...]], itemsize: float, cluster: Cluster, starts: Array
@@ -83,11 +82,11 @@ class _Run:
             self.sent[sender] += 1
             self.received[send.peer] += 1
             for rank in (sender, send.peer):
-                self._settle(rank)
+                self._advance(rank)
             for rank in (sender, send.peer):
                 self._offer(rank)
-                if (wanted := self._next_recv(rank)) is not None:
-                    self._offer(wanted.peer)
+                if (expected := self._next_recv(rank)) is not None:
+                    self._offer(expected.peer)
         assert all(at == len(plan) for at, plan in zip(self.at, self.plans, strict=True)), "the schedule blocks"
         return [max(out, into) for out, into in zip(self.ports.out, self.ports.into, strict=True)]
 
@@ -112,8 +111,8 @@ class _Run:
             self.offered[sender] = True
             heapq.heappush(self.heap, (self.ports.ready(sender, send.peer), sender))
 
-    def _settle(self, rank: int) -> None:
-        """Begin the next step if this one is over."""
+    def _advance(self, rank: int) -> None:
+        """Advance the rank to its next step if its current step is complete."""
         step = self.plans[rank][self.at[rank]]
         if self.sent[rank] == len(step.sends) and self.received[rank] == len(step.recvs):
             self.at[rank] += 1

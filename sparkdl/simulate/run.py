@@ -1,4 +1,4 @@
-"""Simulates a mode of training on a cluster: its speed, and the staleness of its updates."""
+"""The simulator's entry point and its result types."""
 
 from __future__ import annotations
 
@@ -8,17 +8,21 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl.comm.compress import Segment
+from sparkdl.simulate.base import SimulatedMode, SimulationInputs
 from sparkdl.simulate.cluster import Cluster, Compute
-from sparkdl.simulate.setting import Setting, SimulatedMode
 
 __all__ = ["SimulationReport", "Staleness", "Throughput", "simulate"]
 
 
 class Throughput(NamedTuple):
-    """samples_per_s of all workers; step_s, seconds of a worker's local step with all that belongs to it, on average.
+    """The speed of a simulated training run.
 
-    efficiency: samples_per_s to that of as many workers that wait for nothing and take compute.seconds each.
-    sent_bytes: by a worker per local step. waiting: share of its time in which a worker waits for others.
+    Attributes:
+        samples_per_s: Samples per second over all workers.
+        step_s: Mean seconds per local step, including communication and waiting.
+        efficiency: Throughput relative to linear scaling.
+        sent_bytes: Bytes sent per worker and local step.
+        waiting: Fraction of the time that a worker waits for others.
     """
 
     samples_per_s: float
@@ -29,14 +33,19 @@ class Throughput(NamedTuple):
 
 
 class Staleness(NamedTuple):
-    """By how many updates of other workers the weights of an update were behind, or averaging by how many steps."""
+    """The number of updates by which a gradient's weights were out of date, or local steps since averaging.
+
+    Attributes:
+        mean: The mean over all updates.
+        most: The maximum.
+    """
 
     mean: float
     most: int
 
 
 class SimulationReport(NamedTuple):
-    """One run of the simulator."""
+    """The throughput and the gradient staleness of a simulated training run."""
 
     throughput: Throughput
     staleness: Staleness
@@ -54,14 +63,31 @@ def simulate(
     segments: Sequence[Segment] = (),
     slots: int = 0,
 ) -> SimulationReport:
-    """Simulates `steps` local steps per worker of `batch` samples each, with a vector of `nbytes`.
+    """Simulate a training strategy on a cluster. Compression is assumed to take no time.
 
-    The same seed gives the same report. itemsize, segments: of the vector's elements, and its trainable tensors; they
-    determine the bytes of compressed messages. (Compression itself is assumed to take no time.) slots: vectors of the
-    optimizer, for modes that average them.
+    Args:
+        mode: The simulated strategy.
+        cluster: The workers and their links.
+        compute: The distribution of compute times.
+        nbytes: Size of the model in bytes.
+        batch: Samples per worker and local step.
+        steps: Local steps per worker.
+        seed: Seed for the compute times.
+        itemsize: Bytes per parameter.
+        segments: The trainable tensors, which determine the size of compressed messages.
+        slots: Number of optimizer state vectors, for strategies that average them.
+
+    Returns:
+        The throughput and staleness.
+
+    Example:
+        >>> from sparkdl.simulate import SimulatedAllReduce
+        >>> report = simulate(SimulatedAllReduce(), Cluster(workers=8), Compute(seconds=1.0), nbytes=100e6)
+        >>> round(report.throughput.efficiency, 2)
+        0.87
     """
     rng = np.random.default_rng(seed)
-    outcome = mode.run(Setting(cluster, compute, nbytes, steps, rng, itemsize, segments, slots))
+    outcome = mode.run(SimulationInputs(cluster, compute, nbytes, steps, rng, itemsize, segments, slots))
     rate = outcome.worker_steps / outcome.seconds
     throughput = Throughput(
         samples_per_s=rate * batch,

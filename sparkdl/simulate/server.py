@@ -1,4 +1,4 @@
-"""Simulated parameter servers: workers push gradients and pull weights, at most some steps ahead of one another."""
+"""Simulation of parameter servers with synchronous, stale-synchronous or asynchronous updates."""
 
 from __future__ import annotations
 
@@ -13,31 +13,34 @@ from sparkdl._typing import Array
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, NATURAL
+from sparkdl.simulate.base import SimulatedMode, SimulatedOutcome, SimulationInputs
 from sparkdl.simulate.exchange import message_bytes
-from sparkdl.simulate.setting import Setting, SimulatedMode, SimulatedOutcome
 
 __all__ = ["SimulatedServers"]
 
-WARM_UP_FRACTION = 0.2  # of all pushes, which are not measured
-NOBODY = -1
-COMPUTED, PUSHED, REQUESTED, PULLED = range(4)  # what a worker has just done
+WARM_UP_FRACTION = 0.2  # fraction of the pushes excluded from the measurement
+BACKGROUND = -1
+COMPUTED, PUSHED, REQUESTED, PULLED = range(4)  # event types
 
 
 @dataclass(frozen=True)
 class SimulatedServers(SimulatedMode):
-    """`servers` hold a part of the weights each; the messages of several workers share their ports evenly.
+    """Simulated sharded parameter servers, whose bandwidth is shared equally among concurrent messages.
 
-    There are a push and a pull after every `window` local steps, which make up a worker's clock. With m servers a push
-    of n bytes (compressed by `compressor`) is a message to each: it occupies the servers for alpha + n (beta + gamma) /
-    m seconds and its worker for m alpha + n beta. A pull is requested, which takes alpha, and occupies them for alpha +
-    n beta / m and m alpha + n beta. A worker at clock c pulls once the slowest is at c - s: for "bsp" s is 0, for "ssp"
-    `staleness`; "async" has no limit.
+    With m servers, a push of n bytes occupies the servers for alpha + n (beta + gamma) / m and the worker for m alpha +
+    n beta. A pull costs the same without gamma, plus alpha for the request.
 
-    Servers have ports of their own. With `colocated` they use those of the first workers, which carry their own pushes
-    and pulls too, except for the part that stays on the worker.
+    Args:
+        consistency: "bsp" (synchronous), "ssp" (bounded staleness) or "async".
+        staleness: With "ssp", the number of pushes by which a worker may lead the slowest one.
+        servers: Number of servers.
+        window: Local steps between pushes.
+        backup: With "bsp", the number of slowest pushes dropped in each update. Dropped steps do not count.
+        compressor: The compressor for pushes.
+        colocated: Run the servers on the first workers, sharing their network links.
 
-    backup: workers beyond those needed in "bsp". Of P pushes the first P - backup make the update; later ones are
-    dropped, and their workers pull at once. Dropped steps are not counted.
+    Raises:
+        ValueError: If `backup` is set without "bsp".
     """
 
     consistency: Literal["bsp", "ssp", "async"] = "async"
@@ -50,78 +53,75 @@ class SimulatedServers(SimulatedMode):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.consistency not in ("bsp", "ssp", "async"):
-            raise InvalidValueError(
-                f'ParameterServer(consistency={self.consistency!r}): it must be "bsp", "ssp" or "async".'
-            )
         if self.backup and self.consistency != "bsp":
             raise InvalidValueError(
-                f"ParameterServer(backup={self.backup}): backup workers stand in for the slowest of a synchronous "
-                f'step. Take consistency "bsp", or none of them with {self.consistency!r}.'
+                f'SimulatedServers(backup={self.backup}): backup workers require consistency="bsp"; '
+                f"got {self.consistency!r}."
             )
 
     @property
     def lead(self) -> float:
-        """By how many clocks a worker may be ahead of the slowest."""
+        """The number of pushes by which a worker may be ahead of the slowest worker."""
         return {"bsp": 0.0, "ssp": float(self.staleness), "async": inf}[self.consistency]
 
-    def run(self, setting: Setting) -> SimulatedOutcome:
+    def run(self, setting: SimulationInputs) -> SimulatedOutcome:
         needed = max(1, setting.cluster.workers - self.backup)
-        gate = _Rounds(needed) if self.consistency == "bsp" else _Clocks(setting.cluster.workers, self.lead)
-        return _Queue(self, setting, gate, needed).run()
+        gate = _BspGate(needed) if self.consistency == "bsp" else _SspGate(setting.cluster.workers, self.lead)
+        return _ServerSimulation(self, setting, gate, needed).run()
 
 
-class _Pipe:
-    """One direction of `servers` ports, which messages share evenly: each takes busy_s there, least_s at its worker.
+class _SharedLink:
+    """One direction of the servers' bandwidth, modeled as a processor-sharing queue.
 
-    In virtual time, which runs at 1 / k of real time while k messages share the ports, each takes its own busy_s.
+    A message needs `busy_s` of virtual time, which runs at 1 / k of real time while k messages are in flight. It also
+    needs at least `least_s` of real time on its worker's link.
     """
 
     def __init__(self, busy_s: float, least_s: float, servers: int) -> None:
         self.busy_s, self.least_s, self.servers = busy_s, least_s, servers
         self.now = self.virtual = 0.0
-        self.under_way: list[tuple[float, int, float]] = []  # virtual end, worker (or NOBODY), end at its own port
+        self.in_flight: list[tuple[float, int, float]] = []  # virtual end, worker (or NOBODY), end at its own port
 
     def send(self, now: float, rank: int, share: float = 1.0) -> None:
-        """Begin a worker's message, or a share of it."""
+        """Start transferring the fraction `share` of a worker's message."""
         self._advance(now)
-        heapq.heappush(self.under_way, (self.virtual + share * self.busy_s, rank, now + share * self.least_s))
+        heapq.heappush(self.in_flight, (self.virtual + share * self.busy_s, rank, now + share * self.least_s))
 
     def load(self, now: float, seconds: float) -> None:
-        """Begin other traffic of so many seconds, for which no worker waits."""
+        """Add `seconds` of background traffic that no worker waits for."""
         self._advance(now)
-        heapq.heappush(self.under_way, (self.virtual + seconds, NOBODY, now))
+        heapq.heappush(self.in_flight, (self.virtual + seconds, BACKGROUND, now))
 
     @property
     def next_end(self) -> float:
-        """When the ports have finished a message, if no other begins."""
-        if not self.under_way:
+        """The time at which the next transfer completes, unless another one starts."""
+        if not self.in_flight:
             return inf
-        return self.now + max(0.0, self.under_way[0][0] - self.virtual) * len(self.under_way)
+        return self.now + max(0.0, self.in_flight[0][0] - self.virtual) * len(self.in_flight)
 
     def pop(self) -> tuple[float, int]:
-        """When the next message is complete, and its worker."""
+        """Complete the next transfer, and return its end time and its worker's rank."""
         end = self.next_end
         self._advance(end)
-        virtual, rank, least = heapq.heappop(self.under_way)
+        virtual, rank, least = heapq.heappop(self.in_flight)
         self.virtual = max(self.virtual, virtual)
         return max(end, least), rank
 
     def _advance(self, now: float) -> None:
-        if self.under_way:
-            self.virtual += (now - self.now) / len(self.under_way)
+        if self.in_flight:
+            self.virtual += (now - self.now) / len(self.in_flight)
         self.now = now
 
 
-class _Rounds:
-    """Synchronous updates of the first `needed` pushes each."""
+class _BspGate:
+    """Synchronous (BSP) consistency: each update uses the first `needed` pushes."""
 
     def __init__(self, needed: int) -> None:
         self.needed, self.round, self.waiting = needed, 0, list[int]()
         self.at: dict[int, int] = {}  # the round whose weights a worker has
 
     def push(self, rank: int) -> tuple[bool, list[int]]:
-        """Returns whether the push of `rank` is used, and which workers may pull now."""
+        """Record a push. Return whether it is used, and the ranks that may now pull."""
         if self.at.get(rank, 0) < self.round:
             self.at[rank] = self.round
             return False, [rank]
@@ -134,8 +134,8 @@ class _Rounds:
         return True, ready
 
 
-class _Clocks:
-    """Workers that may be `lead` clocks ahead of the slowest."""
+class _SspGate:
+    """Stale-synchronous (SSP) consistency: a worker may be up to `lead` pushes ahead of the slowest."""
 
     def __init__(self, size: int, lead: float) -> None:
         self.lead, self.slowest = lead, 0
@@ -144,7 +144,7 @@ class _Clocks:
         self.waiting: dict[float, list[int]] = {}  # by the clock that the slowest must reach
 
     def push(self, rank: int) -> tuple[bool, list[int]]:
-        """As `_Rounds.push`."""
+        """Record a push. Return True, because no push is dropped, and the ranks that may now pull."""
         clock = self.clocks[rank] + 1
         self.clocks[rank] = clock
         if clock == len(self.at_clock):
@@ -162,28 +162,30 @@ class _Clocks:
         return True, ready
 
 
-class _Queue:
-    """Workers' events in order of time, and how far each has come."""
+class _ServerSimulation:
+    """The event loop of a parameter server simulation."""
 
-    def __init__(self, mode: SimulatedServers, setting: Setting, gate: _Rounds | _Clocks, needed: int) -> None:
+    def __init__(
+        self, mode: SimulatedServers, setting: SimulationInputs, gate: _BspGate | _SspGate, needed: int
+    ) -> None:
         self.setting, self.size, self.gate, self.window = setting, setting.cluster.workers, gate, mode.window
-        self.pushes = -(-setting.steps // mode.window)  # of a worker, on average
-        self.needed, self.in_step = needed, mode.lead == 0
-        self.hosting = min(mode.servers, self.size) if mode.colocated else 0  # the first so many workers are servers
+        self.pushes = -(-setting.steps // mode.window)  # mean pushes per worker
+        self.needed, self.synchronous = needed, mode.lead == 0
+        self.hosting = min(mode.servers, self.size) if mode.colocated else 0  # number of workers that also run a server
         self.pushed_bytes = sum(message_bytes(setting, mode.compressor))
-        self.pushing = self._pipe(mode, self.pushed_bytes, setting.cluster.link.gamma)
-        self.pulling = self._pipe(mode, setting.nbytes, 0.0)
-        self.made, self.seen = [0] * self.size, [0] * self.size  # pushes of each worker, and the version it has
+        self.pushing = self._build_link(mode, self.pushed_bytes, setting.cluster.link.gamma)
+        self.pulling = self._build_link(mode, setting.nbytes, 0.0)
+        self.push_count, self.versions = [0] * self.size, [0] * self.size  # push count and weight version per worker
         self.arrived = [0.0] * self.size
-        self.events: list[tuple[float, int, int]] = []  # when, which worker, what it has just done
+        self.events: list[tuple[float, int, int]] = []  # (time, rank, event type)
         self.seconds: list[Array] = []
         self.waited, self.sent = 0.0, 0
 
-    def _pipe(self, mode: SimulatedServers, nbytes: float, gamma: float) -> _Pipe:
+    def _build_link(self, mode: SimulatedServers, nbytes: float, gamma: float) -> _SharedLink:
         alpha, beta, _ = self.setting.cluster.link
         servers = min(mode.servers, self.size) if mode.colocated else mode.servers
         busy_s, least_s = alpha + nbytes * (beta + gamma) / servers, servers * alpha + nbytes * beta
-        return _Pipe(busy_s, least_s, servers)
+        return _SharedLink(busy_s, least_s, servers)
 
     def run(self) -> SimulatedOutcome:
         total, first = self.needed * self.pushes, self.needed * int(WARM_UP_FRACTION * self.pushes)
@@ -191,7 +193,7 @@ class _Queue:
         for rank in range(self.size):
             self._compute(0.0, rank)
         while len(staleness) < total:
-            now, rank, done = self._next()
+            now, rank, done = self._next_event()
             if done == COMPUTED:
                 self._send(now, rank, self.pushing, self.pulling)
             elif done == REQUESTED:
@@ -202,45 +204,45 @@ class _Queue:
                 counts, ready = self.gate.push(rank)
                 self.arrived[rank], self.sent = now, self.sent + 1
                 if counts:
-                    # Workers in step push gradients of the same weights: they are not stale to each other.
-                    staleness.append(0 if self.in_step else len(staleness) - self.seen[rank])
+                    # Synchronous workers all use the same weights, so their gradients are not stale.
+                    staleness.append(0 if self.synchronous else len(staleness) - self.versions[rank])
                     ends.append(now)
                 self._release(now, ready, len(staleness))
-        made = (total - first) * self.window
-        away = 1 - 1 / self.size if self.hosting else 1.0  # share of the weights that other workers hold, on average
-        sent = (self.pushed_bytes + self.setting.nbytes) * away * self.sent / (total * self.window)
+        steps = (total - first) * self.window
+        remote = 1 - 1 / self.size if self.hosting else 1.0  # share of the weights that other workers hold, on average
+        sent = (self.pushed_bytes + self.setting.nbytes) * remote * self.sent / (total * self.window)
         waiting_s = self.waited / (self.sent * self.window)
-        return SimulatedOutcome(made, ends[-1] - ends[first], sent, np.array(staleness[first:]), waiting_s)
+        return SimulatedOutcome(steps, ends[-1] - ends[first], sent, np.array(staleness[first:]), waiting_s)
 
-    def _next(self) -> tuple[float, int, int]:
-        """The next event, the end of a message among them."""
+    def _next_event(self) -> tuple[float, int, int]:
+        """Return the next event as (time, rank, type), after completing any transfers that end earlier."""
         while True:
             when = self.events[0][0] if self.events else inf
             end, pipe, done = min((self.pushing.next_end, 0, PUSHED), (self.pulling.next_end, 1, PULLED))
             if when <= end:
                 return heapq.heappop(self.events)
             through, rank = (self.pushing, self.pulling)[pipe].pop()
-            if rank != NOBODY:
+            if rank != BACKGROUND:
                 heapq.heappush(self.events, (through, rank, done))
 
-    def _send(self, now: float, rank: int, pipe: _Pipe, other: _Pipe) -> None:
-        """Begin a message. A worker that is a server keeps its own part, and sends or receives the others' too."""
+    def _send(self, now: float, rank: int, pipe: _SharedLink, other: _SharedLink) -> None:
+        """Start a push or pull. A colocated worker skips its own shard, but loads its server's link in reverse."""
         if rank >= self.hosting:
             pipe.send(now, rank)
             return
-        away = 1 - 1 / pipe.servers
-        pipe.send(now, rank, away)
-        other.load(now, away * pipe.least_s / pipe.servers)
+        remote = 1 - 1 / pipe.servers
+        pipe.send(now, rank, remote)
+        other.load(now, remote * pipe.least_s / pipe.servers)
 
     def _release(self, now: float, ready: list[int], version: int) -> None:
         for rank in ready:
             self.waited += now - self.arrived[rank]
-            self.seen[rank] = version
+            self.versions[rank] = version
             heapq.heappush(self.events, (now + self.setting.cluster.link.alpha, rank, REQUESTED))
 
     def _compute(self, now: float, rank: int) -> None:
-        made, self.made[rank] = self.made[rank], self.made[rank] + 1
-        if made == len(self.seconds):
+        push_count, self.push_count[rank] = self.push_count[rank], self.push_count[rank] + 1
+        if push_count == len(self.seconds):
             drawn = self.setting.draw(self.pushes * self.window)
             self.seconds.extend(drawn.reshape(self.pushes, self.window, self.size).sum(axis=1))
-        heapq.heappush(self.events, (now + float(self.seconds[made][rank]), rank, COMPUTED))
+        heapq.heappush(self.events, (now + float(self.seconds[push_count][rank]), rank, COMPUTED))

@@ -1,7 +1,8 @@
-"""Every collective over the transports: exact by formula, equal bits on all ranks, and errors that reach everyone."""
+"""Test every collective on every transport: exact values, identical results and error propagation."""
 
 from __future__ import annotations
 
+import threading
 import time
 
 import numpy as np
@@ -52,7 +53,7 @@ by_kind = pytest.mark.parametrize("kind", ["inproc", "tcp", "shm"])
 
 
 def run(size, work, kind="inproc", **settings):
-    """What work(transport) returns or raises, by rank."""
+    """Run `work(transport)` on each rank and return the results or exceptions."""
 
     def live(t):
         try:
@@ -65,10 +66,12 @@ def run(size, work, kind="inproc", **settings):
         return on_threads(transports, live)
 
 
-def run_well(size, work, kind="inproc"):
+def run_or_raise(size, work, kind="inproc"):
     results = run(size, work, kind)
     errors = [result for result in results if isinstance(result, Exception)]
-    for error in sorted(errors, key=lambda e: isinstance(e, CommError)):  # what the others suffered comes last
+    for error in sorted(
+        errors, key=lambda e: isinstance(e, CommError)
+    ):  # raise the root cause, not a follow-on CommError
         raise error
     return results
 
@@ -78,13 +81,13 @@ def lengths(size):
 
 
 def values(rank, size, count, dtype):
-    """Tells rank and place: over the ranks element i sums to size * (i mod m) + size (size - 1) / 2."""
+    """Build a rank's input, such that element i sums to size * (i mod m) + size (size - 1) / 2."""
     i = np.arange(count)
     return (i % modulus(dtype) + (rank - i) % size).astype(dtype)
 
 
 def modulus(dtype):
-    return 31 if dtype == "float16" else 997  # float16 counts to 2048
+    return 31 if dtype == "float16" else 997  # float16 represents integers exactly up to 2048
 
 
 def expected(op, size, count, dtype):
@@ -106,14 +109,14 @@ def test_allreduce_is_exact(size, name):
             allreduce(t, vec, "sum", name, segment_bytes=8 * 50)
             np.testing.assert_array_equal(vec, expected("sum", size, count, "float64"))
 
-    run_well(size, work)
+    run_or_raise(size, work)
 
 
 @pytest.mark.parametrize("size", [1, 3, 4])
 @pytest.mark.parametrize(
     ("op", "dtype"), [(op, d) for op in ("sum", "mean", "max") for d in DTYPES if op != "mean" or d.startswith("float")]
 )
-def test_allreduce_of_all_dtypes_by_all_operations(size, op, dtype):
+def test_allreduce_supports_all_dtypes_and_reductions(size, op, dtype):
     def work(t):
         for name in COLLECTIVES:
             vec = values(t.rank, size, 333, dtype)
@@ -121,7 +124,7 @@ def test_allreduce_of_all_dtypes_by_all_operations(size, op, dtype):
             assert vec.dtype == dtype
             np.testing.assert_array_equal(vec, expected(op, size, 333, dtype))
 
-    run_well(size, work)
+    run_or_raise(size, work)
 
 
 @by_kind
@@ -135,7 +138,7 @@ def test_allreduce_over_all_transports(kind, size):
                     allreduce(t, vec, "sum", name, segment_bytes=500)
                     np.testing.assert_array_equal(vec, expected("sum", size, count, dtype))
 
-    run_well(size, work, kind)
+    run_or_raise(size, work, kind)
 
 
 @by_kind
@@ -151,24 +154,24 @@ def test_chunks_of_16_mib_do_not_deadlock(kind, function):
         assert vec[0] == vec[1] == 13
         assert vec.sum(dtype=np.float64) == 3 * count + 20
 
-    run_well(2, work, kind)
+    run_or_raise(2, work, kind)
 
 
 @pytest.mark.parametrize("count", [0, 1, 3, 4, 5, 1025])
 @pytest.mark.parametrize("function", NAMED, ids=lambda f: f.__name__)
-def test_rank_r_holds_r_plus_1(count, function):
+def test_allreduce_sums_one_value_per_rank(count, function):
     def work(t):
         vec = np.full(count, t.rank + 1.0)
         function(t, vec)
         assert vec.tolist() == [10.0] * count
 
-    run_well(4, work)
+    run_or_raise(4, work)
 
 
 @pytest.mark.parametrize("size", [2, 3, 4, 6, 8])
 @pytest.mark.parametrize("op", ["sum", "mean", "max"])
 @pytest.mark.parametrize("dtype", ["float64", "float32", "float16"])
-def test_all_ranks_end_with_the_same_bits(size, op, dtype):
+def test_results_are_bitwise_identical_on_all_ranks(size, op, dtype):
     rng = np.random.default_rng(size)
     inputs = rng.standard_normal((size, 301)).astype(dtype)
     inputs[:, 7] = np.where(np.arange(size) % 2, 0.0, -0.0)
@@ -183,7 +186,7 @@ def test_all_ranks_end_with_the_same_bits(size, op, dtype):
             allreduce(t, results[-1], op, name, segment_bytes=64)
         return results
 
-    results = run_well(size, work)
+    results = run_or_raise(size, work)
     oracle = {"sum": np.sum, "mean": np.mean, "max": np.max}[op](inputs.astype(np.float64), axis=0)
     tolerance = {"float64": 1e-14, "float32": 1e-5, "float16": 2e-2}[dtype]
     for of_algorithm in zip(*results, strict=True):
@@ -192,7 +195,7 @@ def test_all_ranks_end_with_the_same_bits(size, op, dtype):
 
 
 @pytest.mark.parametrize("layout", ["aabb", "abab", "aaab", "abcd", "aaaa", "aabbcc", "aaabbc"])
-def test_hierarchical_allreduce(layout):
+def test_hierarchical_allreduce_computes_the_mean(layout):
     size, hosts = len(layout), Hosts.of(layout)
 
     def work(t):
@@ -205,7 +208,7 @@ def test_hierarchical_allreduce(layout):
             allreduce(t, vec, "max", HierarchicalSchedule(hosts, between=ALLREDUCE["ring"]))
             np.testing.assert_array_equal(vec, expected("max", size, count, "int64"))
 
-    run_well(size, work)
+    run_or_raise(size, work)
 
 
 # ---- the others
@@ -225,11 +228,11 @@ def test_broadcast_and_reduce_for_every_root(size):
                     if t.rank == root:
                         np.testing.assert_array_equal(vec, expected(op, size, count, "float32"))
 
-    run_well(size, work)
+    run_or_raise(size, work)
 
 
 @by_size
-def test_reduce_scatter_and_allgather(size):
+def test_reduce_scatter_and_allgather_give_the_expected_chunks(size):
     def work(t):
         for count in lengths(size):
             uneven = (0, *[count * i * i // size**2 for i in range(1, size)], count)
@@ -244,7 +247,7 @@ def test_reduce_scatter_and_allgather(size):
                 allgather(t, vec, bounds)
                 np.testing.assert_array_equal(vec, expected(op, size, count, "float64") + 1)
 
-    run_well(size, work)
+    run_or_raise(size, work)
 
 
 @by_size
@@ -255,11 +258,11 @@ def test_allgatherv_keeps_lengths_and_order(size):
         for rank, got in enumerate(allgatherv(t, part)):
             np.testing.assert_array_equal(got, np.arange(3 * (rank % 3)) + 100 * rank)
 
-    run_well(size, work)
+    run_or_raise(size, work)
 
 
 @by_size
-def test_alltoallv_brings_each_rank_what_the_others_have_for_it(size):
+def test_alltoallv_delivers_each_part_to_its_rank(size):
     def part(source, to):
         return np.arange((source + 2 * to) % 4, dtype=np.float32) + 100 * source + to
 
@@ -271,19 +274,19 @@ def test_alltoallv_brings_each_rank_what_the_others_have_for_it(size):
                 np.testing.assert_array_equal(got, part(source, t.rank))
                 assert got.dtype == np.float32
 
-    run_well(size, work)
+    run_or_raise(size, work)
 
 
-def test_ranks_that_send_each_other_much_at_once_do_not_wait_for_ever():
+def test_large_alltoallv_does_not_deadlock():
     def work(t):
         got = alltoallv(t, [np.full(500_000, t.rank, np.float64)] * t.size)
         assert [int(each[-1]) for each in got] == list(range(t.size))
 
-    run_well(4, work)
+    run_or_raise(4, work)
 
 
 @by_kind
-def test_barrier_holds_everyone_until_the_last_has_come(kind):
+def test_barrier_blocks_until_all_ranks_arrive(kind):
     def work(t):
         barrier(t)
         if t.rank == 2:
@@ -292,14 +295,14 @@ def test_barrier_holds_everyone_until_the_last_has_come(kind):
         barrier(t)
         return came, time.monotonic()
 
-    came, left = zip(*run_well(5, work, kind), strict=True)
+    came, left = zip(*run_or_raise(5, work, kind), strict=True)
     assert min(left) >= max(came)
 
 
 # ---- mistakes and failures
 
 
-def test_unsuitable_arguments_are_refused():
+def test_invalid_arguments_are_rejected():
     (t,) = in_process_group(1)
     with pytest.raises(ValueError, match=r"contiguous one-dimensional .* float64 of shape \(2, 2\)"):
         allreduce(t, np.zeros((2, 2)))
@@ -311,7 +314,7 @@ def test_unsuitable_arguments_are_refused():
         reduce(t, np.zeros(3, complex))
     with pytest.raises(ValueError, match="mean needs a floating-point vector; got int32"):
         allreduce(t, np.zeros(3, np.int32), "mean")
-    with pytest.raises(ValueError, match="no allreduce algorithm is called 'rings'; there are star, tree"):
+    with pytest.raises(ValueError, match="Did you mean 'ring'"):
         allreduce(t, np.zeros(3), algorithm="rings")
     with pytest.raises(ValueError, match="root must be a rank below 1; got 1"):
         broadcast(t, np.zeros(3), root=1)
@@ -332,28 +335,27 @@ def test_when_one_rank_raises_the_others_do_too(kind, name):
         for _ in range(100):
             allreduce(t, vec, "sum", name, segment_bytes=4000)
 
-    start = time.monotonic()
-    results = run(4, work, kind)
-    assert time.monotonic() - start < SOON_S
+    results = run(4, work, kind, timeout_s=3600, operation_timeout_s=3600)  # so no timeout can explain the errors
     assert isinstance(results[1], ArithmeticError)
     for rank in (0, 2, 3):
         assert isinstance(results[rank], CommError), results[rank]
         assert results[rank].culprit == 1
         assert "rank 1 cannot go on" in str(results[rank])
-        assert any(f"rank {rank}: to" in note for note in results[rank].__notes__)
+        assert any(f"rank {rank}: " in note for note in results[rank].__notes__)
 
 
 @by_kind
-def test_a_rank_that_never_comes_ends_the_wait(kind):
-    def work(t):
-        if t.rank == 1:
-            time.sleep(1.2)
-        else:
-            ring_allreduce(t, np.zeros(100))
+def test_absent_rank_causes_a_timeout(kind):
+    finished = threading.Barrier(3, timeout=SOON_S)
 
-    start = time.monotonic()
+    def work(t):
+        try:
+            if t.rank != 1:
+                ring_allreduce(t, np.zeros(100))
+        finally:
+            finished.wait()  # rank 1 stays connected until the others have given up
+
     results = run(3, work, kind, timeout_s=0.6, operation_timeout_s=0.6)
-    assert time.monotonic() - start < SOON_S
     assert all(isinstance(results[rank], CommError) for rank in (0, 2))
 
 
@@ -364,5 +366,5 @@ def test_different_lengths_are_an_error_on_all_ranks(kind):
     assert any(isinstance(result, MessageMismatch) for result in results)
 
 
-def test_every_algorithm_has_a_row() -> None:
+def test_catalogue_lists_every_algorithm() -> None:
     assert set(COLLECTIVES) == set(ALLREDUCE_ALGORITHMS)

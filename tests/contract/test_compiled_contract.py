@@ -1,4 +1,4 @@
-"""With compiled twins every layer, loss and optimizer is what it is without: outputs, gradients, weights, state."""
+"""Test that compiled kernels match NumPy for every layer, loss and optimizer."""
 
 from __future__ import annotations
 
@@ -10,19 +10,16 @@ import pytest
 from sparkdl._typing import Array
 from sparkdl.compiled import compiling
 from sparkdl.nn import Ctx, Layout, ParamSpec, Zeros
+from sparkdl.ops.fast import matmul as products
 from tests.catalogue import LAYERS, LOSSES, OPTIMIZERS, LayerCase, LossCase, OptimizerCase
 from tests.support.case_groups import within
-
-pytest.importorskip("numba")
-
-from sparkdl.ops.fast import matmul as products
 
 TOLERANCE = {"f4": 2e-5, "f8": 1e-12}
 
 
 @pytest.fixture(autouse=True)
 def small_products(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Matrices as small as those of the catalogue are multiplied by the kernel."""
+    """Use the compiled matmul kernel even for the catalogue's small matrices."""
     monkeypatch.setattr(products, "MIN_WORK", 0)
     monkeypatch.setattr(products, "MIN_TERMS", 1)
     monkeypatch.setattr(products, "multiplies_alone", lambda: True)
@@ -34,8 +31,8 @@ class Result(NamedTuple):
     g: Array
 
 
-def shifted(array: Array, entries: int) -> Array:
-    """A copy that lies so many entries beyond what the allocator aligns."""
+def misalign(array: Array, entries: int) -> Array:
+    """Copy an array to an address that is offset from the allocator's alignment."""
     buffer = np.empty(entries + array.size, array.dtype)[entries:]
     buffer[:] = array.reshape(-1)
     return buffer.reshape(array.shape)
@@ -49,7 +46,7 @@ def run(case: LayerCase, dtype: str, rows: int, train: bool, compiled: bool, shi
     params[layout.num_trainable :] = 0.5 + rng.random(layout.size - layout.num_trainable)
     x = case.make_x(rng, (rows, *case.in_shape)).astype(dtype)
     dy = rng.standard_normal((rows, *case.layer.out_shape(case.in_shape))).astype(dtype)
-    x, dy, params, g = (shifted(a.astype(dtype), shift) for a in (x, dy, params, np.zeros(layout.size)))
+    x, dy, params, g = (misalign(a.astype(dtype), shift) for a in (x, dy, params, np.zeros(layout.size)))
     for array in (x, dy, params):
         array.flags.writeable = False
     with compiling(compiled):
@@ -61,8 +58,8 @@ def run(case: LayerCase, dtype: str, rows: int, train: bool, compiled: bool, shi
 
 def run_loss(case: LossCase, dtype: str, rows: int, weighted: bool, compiled: bool, shift: int = 0) -> tuple[Any, ...]:
     rng = np.random.default_rng(13)
-    z = shifted((3 * rng.standard_normal((rows, *case.out_shape))).astype(dtype), shift)
-    y, w = case.make_targets(rng, rows), shifted(rng.random(rows), shift)
+    z = misalign((3 * rng.standard_normal((rows, *case.out_shape))).astype(dtype), shift)
+    y, w = case.make_targets(rng, rows), misalign(rng.random(rows), shift)
     for array in (z, y, w):
         array.flags.writeable = False
     with compiling(compiled):
@@ -72,7 +69,7 @@ def run_loss(case: LossCase, dtype: str, rows: int, weighted: bool, compiled: bo
 @within("dtype", TOLERANCE)
 @within("rows", (0, 1, 6))
 @pytest.mark.parametrize("case", LAYERS, ids=lambda case: case.id)
-def test_compiled_layers_are_the_plain_ones(case: LayerCase, rows: int, dtype: str) -> None:
+def test_compiled_layers_match_numpy(case: LayerCase, rows: int, dtype: str) -> None:
     for train in (True, False):
         plain, compiled = (run(case, dtype, rows, train, on) for on in (False, True))
         for expected, got in zip(plain, compiled, strict=True):
@@ -84,7 +81,7 @@ def test_compiled_layers_are_the_plain_ones(case: LayerCase, rows: int, dtype: s
 @within("dtype", TOLERANCE)
 @within("rows", (0, 1, 6))
 @pytest.mark.parametrize("case", LOSSES, ids=lambda case: case.id)
-def test_compiled_losses_are_the_plain_ones(case: LossCase, rows: int, dtype: str) -> None:
+def test_compiled_losses_match_numpy(case: LossCase, rows: int, dtype: str) -> None:
     for weighted in (True, False):
         plain, compiled = (run_loss(case, dtype, rows, weighted, on) for on in (False, True))
         for expected, got in zip(plain, compiled, strict=True):
@@ -94,7 +91,7 @@ def test_compiled_losses_are_the_plain_ones(case: LossCase, rows: int, dtype: st
 
 @within("dtype", TOLERANCE)
 @pytest.mark.parametrize("case", OPTIMIZERS, ids=lambda case: case.id)
-def test_compiled_optimizers_are_the_plain_ones(case: OptimizerCase, dtype: str) -> None:
+def test_compiled_optimizers_match_numpy(case: OptimizerCase, dtype: str) -> None:
     rng, segments = np.random.default_rng(12), Layout({"W": ParamSpec((30, 7), Zeros()), "b": ParamSpec((3,), Zeros())})
     start, grads = rng.standard_normal(213).astype(dtype), rng.standard_normal((4, 213)).astype(dtype)
     results = []
@@ -114,7 +111,7 @@ def test_compiled_optimizers_are_the_plain_ones(case: OptimizerCase, dtype: str)
 
 
 @pytest.mark.parametrize("case", LAYERS, ids=lambda case: case.id)
-def test_bits_do_not_hang_on_where_arrays_lie(case: LayerCase) -> None:
+def test_layers_are_bitwise_independent_of_memory_alignment(case: LayerCase) -> None:
     first, *others = (run(case, "f4", 6, True, True, shift) for shift in (0, 1, 7))
     for other in others:
         for expected, got in zip(first, other, strict=True):
@@ -122,7 +119,7 @@ def test_bits_do_not_hang_on_where_arrays_lie(case: LayerCase) -> None:
 
 
 @pytest.mark.parametrize("case", LOSSES, ids=lambda case: case.id)
-def test_bits_of_losses_do_not_hang_on_where_arrays_lie(case: LossCase) -> None:
+def test_losses_are_bitwise_independent_of_memory_alignment(case: LossCase) -> None:
     (first_loss, _, first_dz), *others = (run_loss(case, "f4", 6, True, True, shift) for shift in (0, 1, 7))
     for loss, _, dz in others:
         assert (loss, dz.tobytes()) == (first_loss, first_dz.tobytes())

@@ -1,4 +1,4 @@
-"""What every compressor promises, over the catalogue: messages, memory, and the sum over ranks."""
+"""Contract tests for all compressors: encoding, error feedback and compressed allreduce."""
 
 from __future__ import annotations
 
@@ -52,14 +52,14 @@ def init(compressor: Compressor, count: int = COUNT, dtype: Any = np.float64) ->
     return compressor.init(count, dtype, SEGMENTS if count == COUNT else ())
 
 
-def decoded(compressor: Compressor, message: Any, count: int, dtype: Any = np.float64) -> Any:
+def decode(compressor: Compressor, message: Any, count: int, dtype: Any = np.float64) -> Any:
     out = np.zeros(count, dtype)
     compressor.add_into(out, message)
     return out
 
 
 def gradient(seed: Any, count: int = COUNT, dtype: Any = np.float64) -> Any:
-    """Of uneven magnitude, as gradients are, with some zeros."""
+    """Draw a gradient-like vector with widely varying magnitudes and some zeros."""
     rng = np.random.default_rng(seed)
     g = rng.standard_normal(count) * np.exp(rng.standard_normal(count))
     g[rng.random(count) < 0.1] = 0
@@ -90,16 +90,16 @@ def test_zero_stays_zero_and_one_element_keeps_its_sign(case: CompressorCase, dt
     for count in (0, 1, 5, COUNT):
         state = init(c, count, dtype)
         message = c.encode(np.zeros(count, dtype), state, rng)
-        np.testing.assert_array_equal(decoded(c, message, count, dtype), np.zeros(count))
+        np.testing.assert_array_equal(decode(c, message, count, dtype), np.zeros(count))
         assert not any(state[name].any() for name in state.keys() & {"residual", "momentum"})
     for x in (3.0, -3.0):
-        got = decoded(c, c.encode(np.full(1, x, dtype), init(c, 1, dtype), rng), 1, dtype)
+        got = decode(c, c.encode(np.full(1, x, dtype), init(c, 1, dtype), rng), 1, dtype)
         expected = np.sign(x) * c.threshold if isinstance(c, compress.Threshold) else x
         np.testing.assert_allclose(got, [expected], rtol=2**-8)
 
 
 def bound(c: Compressor, v: Any) -> Any:
-    """By how much each element may be off: formulas of the formats."""
+    """Return the compressor's theoretical error bound per element."""
     eps, largest = np.finfo(v.dtype).eps, np.abs(v).max()
     if isinstance(c, compress.Uncompressed):
         return np.zeros(v.size)
@@ -114,7 +114,7 @@ def bound(c: Compressor, v: Any) -> Any:
         elif isinstance(c, compress.QSGD):
             norm = (lambda r: np.abs(r).max()) if c.norm == "max" else np.linalg.norm
             steps = [norm(r) / c.levels * (1 + 100 * eps) for r in rows]
-        else:  # what is clipped may be off by all of itself
+        else:  # a clipped element can lose its whole value
             steps = [np.abs(r).max() for r in rows]
         return np.repeat(steps, [len(r) for r in rows])
     return np.abs(v) + largest  # others leave elements out, or share a value; tested one by one below
@@ -126,7 +126,7 @@ def test_round_trip_stays_within_the_formats_error(case: CompressorCase, dtype: 
     c = case.compressor
     for seed in range(5):
         v = gradient(seed, dtype=dtype)
-        got = decoded(c, c.encode(v, init(c, COUNT, dtype), np.random.default_rng(seed)), COUNT, dtype)
+        got = decode(c, c.encode(v, init(c, COUNT, dtype), np.random.default_rng(seed)), COUNT, dtype)
         if not isinstance(c, compress.RandomK | compress.PowerSGD | compress.OneBit):
             assert (np.abs(got - v) <= bound(c, v)).all()
         again = np.full(COUNT, 2.0, dtype)
@@ -136,35 +136,35 @@ def test_round_trip_stays_within_the_formats_error(case: CompressorCase, dtype: 
 
 @of(lambda case: not isinstance(case.compressor, compress.BFloat16))
 @by_dtype
-def test_any_magnitude_will_do(case: CompressorCase, dtype: Any) -> None:
-    """A power of two in front changes nothing else; thresholds are in units of the gradient."""
+def test_compression_is_scale_invariant(case: CompressorCase, dtype: Any) -> None:
+    """Scaling by a power of two is exact. Absolute thresholds are the exception."""
     c = case.compressor
     if isinstance(c, compress.Threshold):
         return
     v = gradient(3, dtype=dtype)
-    plain = decoded(c, c.encode(v, init(c, COUNT, dtype), np.random.default_rng(0)), COUNT, dtype)
+    plain = decode(c, c.encode(v, init(c, COUNT, dtype), np.random.default_rng(0)), COUNT, dtype)
     for exponent in (-80, 80) if dtype == np.float32 else (-700, 700):
         scaled = c.encode(np.ldexp(v, exponent), init(c, COUNT, dtype), np.random.default_rng(0))
-        back = np.ldexp(decoded(c, scaled, COUNT, dtype), -exponent)
+        back = np.ldexp(decode(c, scaled, COUNT, dtype), -exponent)
         np.testing.assert_allclose(back, plain, rtol=1e-5 if dtype == np.float32 else 1e-12, atol=1e-7)
 
 
 @of(lambda case: case.unbiased)
 @pytest.mark.parametrize("count", [1, 150])
-def test_messages_are_right_on_average(case: CompressorCase, count: int) -> None:
+def test_unbiased_compressors_match_the_input_on_average(case: CompressorCase, count: int) -> None:
     c, v, times = case.compressor, gradient(5, count), 1500
-    draws = np.stack([decoded(c, c.encode(v, {}, np.random.default_rng((7, i))), count) for i in range(times)])
+    draws = np.stack([decode(c, c.encode(v, {}, np.random.default_rng((7, i))), count) for i in range(times)])
     error = 5 * draws.std(axis=0) / np.sqrt(times) + 8 * np.abs(draws).max() / times  # the second, for rare events
     assert (np.abs(draws.mean(axis=0) - v) <= error).all()
 
 
-def test_others_are_not_right_on_average() -> None:
-    """So that the flag in the catalogue means something."""
+def test_biased_compressors_differ_on_average() -> None:
+    """Checks the catalogue's bias flag."""
     v = gradient(5, 150)
     for case in COMPRESSORS:
         if case.id in ("top_k-no-feedback", "int8-no-feedback", "terngrad"):
             c = case.compressor
-            mean = np.mean([decoded(c, c.encode(v, {}, np.random.default_rng(i)), 150) for i in range(500)], axis=0)
+            mean = np.mean([decode(c, c.encode(v, {}, np.random.default_rng(i)), 150) for i in range(500)], axis=0)
             assert np.abs(mean - v).max() > 1e-3, case.id
 
 
@@ -172,7 +172,7 @@ def test_others_are_not_right_on_average() -> None:
 
 
 @of(feeds_back, without_momentum)
-def test_what_was_sent_and_what_is_left_make_up_the_whole(case: CompressorCase) -> None:
+def test_sent_values_plus_residual_equal_the_input(case: CompressorCase) -> None:
     c = case.compressor
     state, sent, whole, size = init(c), np.zeros(COUNT), np.zeros(COUNT), np.zeros(COUNT)
     for step in range(30):
@@ -188,7 +188,7 @@ def test_what_was_sent_and_what_is_left_make_up_the_whole(case: CompressorCase) 
 
 
 @each
-def test_state_is_arrays_that_resume_bit_for_bit(case: CompressorCase) -> None:
+def test_copied_state_resumes_bitwise_identically(case: CompressorCase) -> None:
     c = case.compressor
     state = init(c)
     assert all(isinstance(slot, np.ndarray) and slot.ndim == 1 for slot in state.values())
@@ -204,7 +204,7 @@ def test_state_is_arrays_that_resume_bit_for_bit(case: CompressorCase) -> None:
 
 @each
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
-def test_what_is_not_finite_shows_everywhere_and_leaves_the_memory(case: CompressorCase, bad: float) -> None:
+def test_nonfinite_input_decodes_to_nan_and_keeps_the_residual(case: CompressorCase, bad: float) -> None:
     c = case.compressor
     for count in (1, 40, COUNT):
         state = init(c, count)
@@ -212,7 +212,7 @@ def test_what_is_not_finite_shows_everywhere_and_leaves_the_memory(case: Compres
         before = {name: slot.copy() for name, slot in state.items()}
         v = gradient(1, count)
         v[count // 2] = bad
-        got = decoded(c, c.encode(v, state, np.random.default_rng(1)), count)
+        got = decode(c, c.encode(v, state, np.random.default_rng(1)), count)
         assert np.isnan(got).all()
         for name, slot in state.items():
             np.testing.assert_array_equal(slot, before[name])
@@ -221,8 +221,10 @@ def test_what_is_not_finite_shows_everywhere_and_leaves_the_memory(case: Compres
 # ---- the sum over ranks
 
 
-def summed(case: CompressorCase, size: int, steps: int, count: int, dtype: Any = np.float64) -> tuple[Any, Any, Any]:
-    """Results of each step (rank, step, count), final states and traffic, by rank."""
+def run_allreduces(
+    case: CompressorCase, size: int, steps: int, count: int, dtype: Any = np.float64
+) -> tuple[Any, Any, Any]:
+    """Run several compressed allreduces and return each rank's results, final state and traffic."""
     segments = SEGMENTS if count == COUNT else ()
 
     def work(t: Any) -> Any:
@@ -239,15 +241,15 @@ def summed(case: CompressorCase, size: int, steps: int, count: int, dtype: Any =
 
 @each
 @pytest.mark.parametrize("size", SIZES)
-def test_all_ranks_get_the_same_bits(case: CompressorCase, size: int) -> None:
+def test_results_are_bitwise_identical_on_all_ranks(case: CompressorCase, size: int) -> None:
     for count, dtype in ((0, np.float32), (5, np.float64), (COUNT, np.float32)):
-        results, _, _ = summed(case, size, 2, count, dtype)
+        results, _, _ = run_allreduces(case, size, 2, count, dtype)
         assert all(vec.dtype == dtype for of_rank in results for vec in of_rank)
         assert all(len({vec.tobytes() for vec in of_step}) == 1 for of_step in zip(*results, strict=True))
 
 
 @pytest.mark.parametrize("kind", ["tcp", "shm"])
-def test_over_the_wire_as_in_process(kind: str) -> None:
+def test_network_transports_match_in_process_transport(kind: str) -> None:
     def work(t: Any) -> Any:
         results = []
         for case in COMPRESSORS:
@@ -263,9 +265,9 @@ def test_over_the_wire_as_in_process(kind: str) -> None:
 
 @of(feeds_back, without_momentum)
 @pytest.mark.parametrize("size", [1, 2, 4, 7])
-def test_sums_and_memories_make_up_all_inputs(case: CompressorCase, size: int) -> None:
+def test_results_plus_residuals_equal_all_inputs(case: CompressorCase, size: int) -> None:
     for count in (5, COUNT):
-        results, states, _ = summed(case, size, 6, count)
+        results, states, _ = run_allreduces(case, size, 6, count)
         inputs = [gradient((step, rank), count) for step in range(6) for rank in range(size)]
         total = np.sum(results[0], axis=0) + np.sum([state["residual"] for state in states], axis=0)
         scale = max(np.abs(inputs).sum(axis=0).max(), np.abs(results[0]).max())
@@ -274,9 +276,9 @@ def test_sums_and_memories_make_up_all_inputs(case: CompressorCase, size: int) -
 
 @of(lambda case: case.compressor.route == "gather" or case.id == "random_k")
 @pytest.mark.parametrize("size", [1, 3])
-def test_the_sum_is_that_of_the_decoded_messages(case: CompressorCase, size: int) -> None:
+def test_result_is_the_sum_of_the_decoded_messages(case: CompressorCase, size: int) -> None:
     c = case.compressor
-    results, _, _ = summed(case, size, 4, COUNT)
+    results, _, _ = run_allreduces(case, size, 4, COUNT)
     states = [init(c) for _ in range(size)]
     for step in range(4):
         expected = np.zeros(COUNT)
@@ -289,7 +291,7 @@ def test_the_sum_is_that_of_the_decoded_messages(case: CompressorCase, size: int
 @pytest.mark.parametrize("size", SIZES)
 def test_casts_sum_in_full_precision(case: CompressorCase, size: int) -> None:
     """Each addend is rounded once, and the sum once, whatever the number of ranks."""
-    results, _, _ = summed(case, size, 1, COUNT)
+    results, _, _ = run_allreduces(case, size, 1, COUNT)
     inputs = np.stack([gradient((0, rank)) for rank in range(size)])
     unit = {compress.Float16: 2.0**-11, compress.BFloat16: 2.0**-8}.get(type(case.compressor), 2 * 8 / 255)
     allowed = unit * (np.abs(inputs).sum(axis=0) + np.abs(results[0][0]))
@@ -301,7 +303,7 @@ def test_casts_sum_in_full_precision(case: CompressorCase, size: int) -> None:
 @each
 @pytest.mark.parametrize("size", [1, 2, 4])
 @pytest.mark.parametrize("count", [1, 3, COUNT])
-def test_one_rank_that_is_not_finite_stops_all(case: CompressorCase, size: int, count: int) -> None:
+def test_nonfinite_input_on_one_rank_reaches_all_ranks(case: CompressorCase, size: int, count: int) -> None:
     def work(t: Any) -> Any:
         c = case.compressor
         state = c.init(count, np.float64, SEGMENTS if count == COUNT else ())
@@ -330,8 +332,8 @@ def test_one_rank_that_is_not_finite_stops_all(case: CompressorCase, size: int, 
 def test_traffic_is_as_predicted(case: CompressorCase, size: int) -> None:
     c = case.compressor
     if isinstance(c, compress.Threshold) or getattr(c, "warm_up", 0):
-        return  # as long as the values make them
-    _, _, traffic = summed(case, size, 2, COUNT)
+        return  # the message size depends on the values
+    _, _, traffic = run_allreduces(case, size, 2, COUNT)
     predicted = compress.break_even(c, COUNT, 8, size, SEGMENTS)
     for of_rank in traffic:
         for step in of_rank:
@@ -340,7 +342,7 @@ def test_traffic_is_as_predicted(case: CompressorCase, size: int) -> None:
 
 
 def suboptimality(compressor: Compressor) -> float:
-    """How much of the loss sum_r |A_r x - b_r|^2 / 2 that can be gained is not, after 400 steps on 2 ranks."""
+    """Return the relative excess least-squares loss after 400 compressed steps on 2 ranks."""
     rng = np.random.default_rng(8)
     a, b = rng.standard_normal((2, 12, 10)) / np.sqrt(24), 3 * rng.standard_normal((2, 12))
     whole, values = a.reshape(24, 10), b.reshape(24)
@@ -365,8 +367,8 @@ def test_with_feedback_the_dense_optimum_is_reached(case: CompressorCase) -> Non
     assert suboptimality(case.compressor) < 3e-3
 
 
-def test_without_feedback_it_is_not() -> None:
-    """The ranks' gradients do not vanish at the optimum, and the largest elements of them are not those of the sum."""
+def test_top_k_without_feedback_misses_the_optimum() -> None:
+    """Per-rank gradients are nonzero at the optimum, and top-k does not commute with their sum."""
     assert suboptimality(compress.TopK(0.1, feedback=False)) > 0.3
 
 
@@ -382,12 +384,12 @@ def test_pickles_and_compares_by_value(case: CompressorCase) -> None:
 
 
 @each
-def test_other_dtypes_are_refused(case: CompressorCase) -> None:
+def test_integer_dtypes_are_rejected(case: CompressorCase) -> None:
     with pytest.raises(ValueError, match="compresses float32 and float64; got int64"):
         case.compressor.init(3, np.int64)
 
 
-def test_every_compressor_has_a_row_a_name_and_an_export() -> None:
+def test_every_compressor_is_catalogued_registered_and_exported() -> None:
     rows = {type(case.compressor) for case in COMPRESSORS}
     assert rows == set(compress.COMPRESSORS.values())
     assert {cls.__name__ for cls in rows} <= set(compress.__all__)

@@ -1,4 +1,4 @@
-"""What every optimizer promises, over the catalogue."""
+"""Contract tests for all optimizers."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def problem(steps: int = 4, dtype: Any = np.float64) -> tuple[Array, Array]:
 
 @each_optimizer
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
-def test_dtype_stays(case: OptimizerCase, dtype: Any) -> None:
+def test_step_preserves_dtype(case: OptimizerCase, dtype: Any) -> None:
     params, grads = problem(dtype=dtype)
     state = case.optimizer.init(params)
     run(case.optimizer, params, state, grads)
@@ -60,7 +60,7 @@ def test_dtype_stays(case: OptimizerCase, dtype: Any) -> None:
 
 
 @each_optimizer
-def test_float32_follows_float64(case: OptimizerCase) -> None:
+def test_float32_matches_float64(case: OptimizerCase) -> None:
     results = []
     for dtype in (np.float32, np.float64):
         params, grads = problem(10, dtype)
@@ -81,7 +81,7 @@ def test_updates_are_in_place_and_move_every_weight(case: OptimizerCase) -> None
 
 
 @each_optimizer
-def test_a_vector_of_no_weights(case: OptimizerCase) -> None:
+def test_empty_parameter_vector_is_supported(case: OptimizerCase) -> None:
     params = np.zeros(0, np.float32)
     state = case.optimizer.init(params)
     run(case.optimizer, params, state, np.zeros((2, 0), np.float32), ())
@@ -98,21 +98,21 @@ def test_zero_gradients_from_zero_weights_change_nothing(case: OptimizerCase) ->
 
 
 @each_optimizer
-def test_a_pickled_optimizer_and_copied_state_go_on_bit_for_bit(case: OptimizerCase) -> None:
+def test_pickled_optimizer_resumes_bitwise_identically(case: OptimizerCase) -> None:
     whole, grads = problem(10)
     run(case.optimizer, whole, case.optimizer.init(whole), grads)
     params, _ = problem()
     state = case.optimizer.init(params)
     run(case.optimizer, params, state, grads[:5])
-    twin = pickle.loads(pickle.dumps(case.optimizer))
-    assert twin == case.optimizer
+    restored = pickle.loads(pickle.dumps(case.optimizer))
+    assert restored == case.optimizer
     resumed, params = {name: slot.copy() for name, slot in state.items()}, params.copy()
-    run(twin, params, resumed, grads[5:])
+    run(restored, params, resumed, grads[5:])
     np.testing.assert_array_equal(params, whole)
 
 
 @each_optimizer
-def test_tensors_do_not_see_each_other(case: OptimizerCase) -> None:
+def test_tensors_are_updated_independently(case: OptimizerCase) -> None:
     whole, grads = problem()
     start = whole.copy()
     run(case.optimizer, whole, case.optimizer.init(whole), grads)
@@ -125,7 +125,7 @@ def test_tensors_do_not_see_each_other(case: OptimizerCase) -> None:
 
 @each_elementwise
 @pytest.mark.parametrize("cut", [1, 4, 7, 9, 12])
-def test_an_elementwise_rule_updates_slices_as_it_does_the_whole(case: OptimizerCase, cut: int) -> None:
+def test_elementwise_update_can_be_sharded(case: OptimizerCase, cut: int) -> None:
     whole, grads = problem()
     pieces = [whole[:cut].copy(), whole[cut:].copy()]
     run(case.optimizer, whole, case.optimizer.init(whole), grads)
@@ -141,13 +141,13 @@ def test_an_elementwise_rule_updates_slices_as_it_does_the_whole(case: Optimizer
 
 
 def parabola(w: Array) -> tuple[float, Array]:
-    """h (w - b)^2 / 2, least at b."""
+    """Evaluate h (w - b)^2 / 2, whose minimum is at b."""
     h, b = np.array([1.0, 2.0, 4.0]), np.array([1.0, -2.0, 0.5])
     return float((h * (w - b) ** 2).sum() / 2), h * (w - b)
 
 
 def valley(w: Array) -> tuple[float, Array]:
-    """Rosenbrock's function with a valley less steep, least at (1, 1)."""
+    """Evaluate a flattened Rosenbrock function, whose minimum is at (1, 1)."""
     x, y = w
     bend = y - x * x
     return float((1 - x) ** 2 + 5 * bend * bend), np.array([2 * (x - 1) - 20 * x * bend, 10 * bend])
@@ -166,7 +166,7 @@ def rate(optimizer: Optimizer) -> float:
     [(parabola, [3.0, 3.0, 3.0], 400), (valley, [-1.0, 1.5], 1500)],
     ids=["parabola", "valley"],
 )
-def test_it_finds_the_minimum(
+def test_optimizer_converges_to_the_minimum(
     case: OptimizerCase, function: Callable[[Array], tuple[float, Array]], start: list[float], steps: int
 ) -> None:
     w = np.array(start)
@@ -176,6 +176,6 @@ def test_it_finds_the_minimum(
     assert function(w)[0] < 2e-3 * function(np.array(start))[0]
 
 
-def test_the_registry_names_them_all() -> None:
+def test_every_optimizer_is_registered() -> None:
     assert set(REGISTRY.values()) == {type(case.optimizer) for case in OPTIMIZERS}
     assert all(name == cls.__name__.lower() for name, cls in REGISTRY.items())

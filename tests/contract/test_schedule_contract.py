@@ -1,4 +1,4 @@
-"""What every schedule promises, over the catalogue."""
+"""Contract tests for all learning rate schedules."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_no_update_has_rate_0(case: ScheduleCase, epochs: int, per_epoch: int) -
 
 
 @each_schedule
-def test_a_factor_depends_on_its_arguments_alone(case: ScheduleCase) -> None:
+def test_factor_is_a_pure_function(case: ScheduleCase) -> None:
     state = case.schedule.init()
     forwards = [case.schedule.factor(step, 4, 20, state) for step in range(25)]
     backwards = [case.schedule.factor(step, 4, 20, state) for step in reversed(range(25))]
@@ -34,7 +34,7 @@ def test_a_factor_depends_on_its_arguments_alone(case: ScheduleCase) -> None:
 
 
 @each_schedule
-def test_state_is_json_and_what_it_watches_moves_it(case: ScheduleCase) -> None:
+def test_state_is_json_and_tracks_the_monitored_metric(case: ScheduleCase) -> None:
     state = case.schedule.init()
     for figure in (0.5, math.nan, 0.7, 0.9, math.inf):
         case.schedule.observe(state, {str(case.schedule.watches): figure, "other": 1.0})
@@ -43,12 +43,12 @@ def test_state_is_json_and_what_it_watches_moves_it(case: ScheduleCase) -> None:
 
 
 @each_schedule
-def test_pickling(case: ScheduleCase) -> None:
+def test_schedule_survives_pickling(case: ScheduleCase) -> None:
     assert pickle.loads(pickle.dumps(case.schedule)) == case.schedule
 
 
-def test_the_registry_names_them_all() -> None:
-    """Warm-up stands before any of them and has no name of its own."""
+def test_every_schedule_is_registered() -> None:
+    """WarmUp wraps other schedules and has no configuration name."""
     assert {*REGISTRY.values(), WarmUp} == {type(case.schedule) for case in SCHEDULES}
     assert all(cls.__name__.lower().startswith(name.replace("_", "")) for name, cls in REGISTRY.items())
     assert not any(inspect.isabstract(cls) for cls in REGISTRY.values())

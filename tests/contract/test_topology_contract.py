@@ -1,4 +1,4 @@
-"""What every topology promises, over the catalogue: lists that agree, weights that add up, a mean that stays."""
+"""Contract tests for all gossip topologies."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ balanced = pytest.mark.parametrize("case", [c for c in TOPOLOGIES if c.balanced]
 
 
 @each
-def test_lists_agree_and_columns_sum_to_1(case: TopologyCase) -> None:
+def test_sends_match_receives_and_columns_sum_to_1(case: TopologyCase) -> None:
     for size in SIZES:
         check_topology(case.topology, size, STEPS[:1] if case.topology.static else STEPS, "column")
 
@@ -33,7 +33,7 @@ def test_metropolis_weights_are_doubly_stochastic(case: TopologyCase) -> None:
 
 
 @each
-def test_neighbours_of_rotational_topologies_go_round(case: TopologyCase) -> None:
+def test_rotational_topologies_are_shift_invariant(case: TopologyCase) -> None:
     for size in SIZES:
         alike = all(
             tuple((peer - rank) % size for peer in case.topology(step, rank, size).targets)
@@ -45,7 +45,7 @@ def test_neighbours_of_rotational_topologies_go_round(case: TopologyCase) -> Non
 
 
 @each
-def test_lone_ranks_have_no_neighbours_and_steps_repeat(case: TopologyCase) -> None:
+def test_single_rank_has_no_neighbors_and_steps_are_deterministic(case: TopologyCase) -> None:
     for step in STEPS:
         assert case.topology(step, 0, 1) == ((), ())
         assert case.topology(step, 3, 8) == case.topology(step, 3, 8)
@@ -57,8 +57,8 @@ def test_lone_ranks_have_no_neighbours_and_steps_repeat(case: TopologyCase) -> N
 
 @each
 @pytest.mark.parametrize("size", [2, 5, 8, 12])
-def test_information_reaches_everyone(case: TopologyCase, size: int) -> None:
-    """Over enough steps each rank hears of each other: the product of the matrices has no zero."""
+def test_graph_is_connected_over_time(case: TopologyCase, size: int) -> None:
+    """The product of enough mixing matrices has no zero entry."""
     product = np.eye(size)
     for step in range(60):
         product = mixing_matrix(case.topology, size, step, "column") @ product
@@ -67,7 +67,7 @@ def test_information_reaches_everyone(case: TopologyCase, size: int) -> None:
 
 @balanced
 @pytest.mark.parametrize("size", [1, 2, 3, 5, 8])
-def test_mixing_is_the_matrix_and_keeps_the_mean(case: TopologyCase, size: int) -> None:
+def test_mixing_applies_the_matrix_and_preserves_the_mean(case: TopologyCase, size: int) -> None:
     start = np.random.default_rng(size).standard_normal((size, 50))
 
     def work(t: Any) -> Any:
@@ -120,13 +120,13 @@ def test_push_sum_finds_the_mean(case: TopologyCase, size: int) -> None:
 
 
 @each
-def test_agreement_is_checked_over_the_wire(case: TopologyCase) -> None:
+def test_agreement_check_passes_for_equal_topologies(case: TopologyCase) -> None:
     with group("inproc", 5) as transports:
         run(transports, lambda t: [check_agreement(t, case.topology, step) for step in STEPS])
 
 
 @each
-def test_float32_stays(case: TopologyCase) -> None:
+def test_mixing_preserves_float32(case: TopologyCase) -> None:
     def work(t: Any) -> Any:
         vec = np.full(7, t.rank, np.float32)
         weight = push_sum_mix(t, case.topology, vec, 1.0, 0)
@@ -143,7 +143,7 @@ def test_pickles_and_compares_by_value(case: TopologyCase) -> None:
     assert eval(repr(case.topology), vars(gossip)) == case.topology
 
 
-def test_every_topology_has_a_row_a_name_and_an_export() -> None:
+def test_every_topology_is_catalogued_registered_and_exported() -> None:
     rows = {type(case.topology) for case in TOPOLOGIES}
     assert rows == set(gossip.TOPOLOGIES.values())
     assert {cls.__name__ for cls in rows} <= set(gossip.__all__)

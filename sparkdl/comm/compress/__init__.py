@@ -1,4 +1,4 @@
-"""Compressed updates: compressors, their memory of what they left out, and sums over all ranks."""
+"""Gradient compression: quantizers, sparsifiers, error feedback and compressed allreduce."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from sparkdl.comm.compress.registry import COMPRESSORS
 from sparkdl.comm.compress.sign import OneBit
 from sparkdl.comm.compress.sparse import DGC, RandomK, Threshold, TopK
 from sparkdl.comm.compress.stochastic import QSGD, TernGrad
-from sparkdl.comm.compress.worth import BreakEven, break_even
+from sparkdl.comm.compress.traffic import BreakEven, break_even
 
 __all__ = [
     "COMPRESSORS",

@@ -1,4 +1,4 @@
-"""The contract of a compressor: a vector becomes a short message of bytes, and a message a vector."""
+"""The interface of gradient compressors."""
 
 from __future__ import annotations
 
@@ -14,15 +14,24 @@ from sparkdl.comm.compress.memory import CompressorState, Memory
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_fields
 
-__all__ = ["Compressor", "Route", "Segment", "SumRanks", "Summable", "finite", "poison", "poisoned"]
+__all__ = [
+    "Compressor",
+    "Route",
+    "Segment",
+    "SumRanks",
+    "Summable",
+    "finite",
+    "is_nonfinite_marker",
+    "nonfinite_marker",
+]
 
 Route = Literal["dense", "reduce", "gather", "two_phase"]
 SumRanks = Callable[[Array], None]
-"""Sums a vector over all ranks, in place."""
+"""A function that sums a vector over all ranks, in place."""
 
 
 class Segment(Protocol):
-    """One named tensor's place in the vector, as `optim.Segment`; what compresses matrices needs their shapes."""
+    """The name, index range and shape of one parameter tensor within the flat gradient vector."""
 
     @property
     def name(self) -> str: ...
@@ -35,19 +44,15 @@ class Segment(Protocol):
 
 
 class Compressor(ABC):
-    """How a float32 or float64 vector (n,) travels. Subclasses are frozen dataclasses and final; state is explicit.
+    """Base class of gradient compressors, which encode a float32 or float64 vector as a uint8 message.
 
-    A message is bytes (m,), uint8, with all that decoding needs besides n and dtype. Where a vector holds NaN or an
-    infinity, its message decodes to NaN in every element, so that no later check of the result can miss it, and the
-    memory stays as it was. An empty vector has an empty message.
+    Subclasses are frozen dataclasses; state is kept outside. A vector with any NaN or infinity decodes to all NaN, so
+    that it cannot go unnoticed, and leaves the error-feedback residual unchanged. An empty vector has an empty message.
 
-    `route` is the way to the sum over all ranks:
-
-    dense: an allreduce of the vector itself.
-    reduce: parts of the message are summed by an allreduce as they are (`Summable`).
-    gather: all messages go to all ranks.
-    two_phase: chunk r of every rank goes to rank r, which decodes, adds up and sends out a message of its sum; what
-        that leaves out joins the memory of rank r.
+    Attributes:
+        route: How messages are summed across ranks. "dense" allreduces the raw vector, "reduce" allreduces the
+            compressed form (see `Summable`), and "gather" allgathers the messages. With "two_phase", rank r decodes and
+            sums chunk r of all ranks, then compresses and allgathers that sum.
     """
 
     route: ClassVar[Route]
@@ -58,28 +63,55 @@ class Compressor(ABC):
     @property
     @abstractmethod
     def memory(self) -> Memory:
-        """What is done with the part of a vector that a message leaves out."""
+        """The error-feedback policy, which decides whether the compression error is carried to the next step."""
 
     @abstractmethod
     def slots(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
-        """Arrays that `pack` needs and changes."""
+        """Create the compressor's own state arrays, without the residual. Takes the same arguments as `init`."""
 
     @abstractmethod
     def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
-        """Length of a message; where it depends on the values, the length that is aimed at."""
+        """Compute the size of a compressed message.
+
+        Args:
+            size: Number of elements in the vector.
+            itemsize: Bytes per element.
+            segments: The position and shape of each tensor in the vector.
+
+        Returns:
+            The size in bytes, or the target size if it depends on the values.
+        """
 
     @abstractmethod
     def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
-        """The message of v (n,), n > 0, all finite; v stays as it is. Slots of `state` may change."""
+        """Compress a non-empty, finite vector. Subclasses implement this; callers use `encode`.
+
+        Args:
+            v: The vector (n,), which is not modified.
+            state: This rank's compressor state, updated in place.
+            rng: The source of randomness.
+
+        Returns:
+            The message, as a uint8 array.
+        """
 
     @abstractmethod
     def unpack_into(self, out: Array, message: Array, scale: float) -> None:
-        """out (n,) += scale D(message), in place, n > 0."""
+        """Decode a message from `pack` and add `scale` times the result to the non-empty vector `out`."""
 
     def init(self, size: int, dtype: DTypeLike = np.float32, segments: Sequence[Segment] = ()) -> CompressorState:
-        """The state for vectors (size,) of `dtype`: arrays, to be saved with a checkpoint. Each rank has its own.
+        """Create one rank's compressor state.
 
-        `segments` are the tensors' places in the vector. Errors: ValueError for other dtypes.
+        Args:
+            size: Number of elements in the vector.
+            dtype: float32 or float64.
+            segments: The position and shape of each tensor in the vector.
+
+        Returns:
+            State arrays by name, including any residual. They belong in checkpoints.
+
+        Raises:
+            ValueError: If the dtype is not supported.
         """
         dtype = np.dtype(dtype)
         if dtype not in (np.float32, np.float64):
@@ -89,32 +121,47 @@ class Compressor(ABC):
         return self.slots(size, dtype, segments) | self.memory.init(size, dtype)
 
     def encode(self, vec: Array, state: CompressorState, rng: np.random.Generator) -> Array:
-        """The message of vec and what the memory owes; updates state in place. vec stays as it is."""
+        """Compress a vector with error feedback, if the compressor uses it.
+
+        Args:
+            vec: The vector (n,), which is not modified.
+            state: This rank's compressor state, updated in place.
+            rng: The source of randomness.
+
+        Returns:
+            The message, as a uint8 array.
+        """
         due = self.memory.due(vec, state)
         message = self.message(due, state, rng)
-        if not poisoned(message):
+        if not is_nonfinite_marker(message):
             self.memory.keep(vec, due, lambda out: self.add_into(out, message, -1.0), state)
         return message
 
     def add_into(self, out: Array, message: Array, scale: float = 1.0) -> None:
-        """out (n,) += scale D(message), in place; n and dtype are those of the vector that was encoded."""
-        if poisoned(message):
+        """Decode a message and add it to a vector, in place.
+
+        Args:
+            out: A vector with the length and dtype of the encoded one.
+            message: The compressed message.
+            scale: Factor applied to the decoded values.
+        """
+        if is_nonfinite_marker(message):
             out.fill(np.nan)
         elif out.size:
             with np.errstate(over="ignore", invalid="ignore"):
                 self.unpack_into(out, message, scale)
 
     def message(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
-        """The message of v itself, with no regard to the memory."""
+        """Compress a vector like `encode`, but without reading or updating the error-feedback residual."""
         if not v.size:
             return np.empty(0, np.uint8)
         if not finite(v):
-            return poison(self.nbytes(v.size, v.itemsize))
+            return nonfinite_marker(self.nbytes(v.size, v.itemsize))
         return self.pack(v, state, rng)
 
 
 class Summable(Compressor):
-    """A compressor whose messages may be summed, part by part, without decoding them."""
+    """Base class of compressors whose messages can be summed by allreduce without decoding them."""
 
     route: ClassVar[Route] = "reduce"
 
@@ -122,9 +169,16 @@ class Summable(Compressor):
     def rounds(
         self, v: Array, state: CompressorState, rng: np.random.Generator, reduce: SumRanks
     ) -> tuple[Array, Array]:
-        """The message of v, and that of the sum over all ranks; both decode to NaN where that sum is not finite.
+        """Compress a vector and sum the compressed form across ranks.
 
-        `rng` is in the same state on all ranks.
+        Args:
+            v: This rank's vector (n,).
+            state: This rank's compressor state, updated in place.
+            rng: A random generator in the same state on all ranks.
+            reduce: Sums an array across ranks in place. May be called several times.
+
+        Returns:
+            This rank's message and the message of the sum, which decodes to NaN if the sum is not finite.
         """
 
     def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
@@ -132,15 +186,15 @@ class Summable(Compressor):
 
 
 def finite(vec: Array) -> bool:
-    """Whether vec holds neither NaN nor infinity."""
+    """Return whether all elements of `vec` are finite."""
     return bool(np.isfinite(vec).all())
 
 
-def poison(nbytes: int = 8) -> Array:
-    """The message of a vector that is not finite: bytes 0xFF, which no first value or scale of another has."""
+def nonfinite_marker(nbytes: int = 8) -> Array:
+    """Build the marker message for a non-finite vector: all bytes 0xFF, which no valid message starts with."""
     return np.full(nbytes, 0xFF, np.uint8)
 
 
-def poisoned(message: Array) -> bool:
-    """Whether the message stands for a vector that is not finite."""
+def is_nonfinite_marker(message: Array) -> bool:
+    """Return whether a message is the marker for a non-finite vector."""
     return bool(message.size) and bool((message[:8] == 0xFF).all())

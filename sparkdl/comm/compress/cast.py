@@ -1,4 +1,4 @@
-"""Fewer bits for every number: none fewer, half precision, bfloat16, eight bits."""
+"""Compressors that reduce numeric precision: float16, bfloat16 and 8-bit integers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment
 from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Forgetful, Memory
-from sparkdl.comm.compress.packing import as_rows, join, take
+from sparkdl.comm.compress.packing import as_rows, concat_bytes, read_values
 from sparkdl.fields import COUNT
 
 __all__ = ["BFloat16", "Float16", "Int8", "Uncompressed"]
@@ -23,7 +23,7 @@ BFLOAT16_MAX = float(np.array(0x7F7F0000, np.uint32).view(np.float32))
 
 @dataclass(frozen=True)
 class Uncompressed(Compressor):
-    """The vector as it is."""
+    """Send gradients at full precision, without compression."""
 
     route: ClassVar[Route] = "dense"
 
@@ -38,18 +38,21 @@ class Uncompressed(Compressor):
         return size * itemsize
 
     def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
-        return join(v)
+        return concat_bytes(v)
 
     def unpack_into(self, out: Array, message: Array, scale: float) -> None:
-        out += take(message, out.size, out.dtype)[0] * out.dtype.type(scale)
+        out += read_values(message, out.size, out.dtype)[0] * out.dtype.type(scale)
 
 
 @dataclass(frozen=True)
 class Float16(Compressor):
-    """IEEE half precision: 11 significant bits. Sums are formed in the vector's own precision.
+    """Compress gradients to IEEE half precision. Sums are computed in the original dtype.
 
-    A power of two, sent along, brings the largest element just below 2^15, so that nothing overflows, and what is
-    2^-39 of the largest or less is all that vanishes.
+    The vector is scaled by a power of two so that its largest element is just below 2^15. Nothing overflows, and only
+    elements below 2^-39 of the largest underflow.
+
+    Args:
+        feedback: Use error feedback, which adds the compression error to the next gradient.
     """
 
     route: ClassVar[Route] = "two_phase"
@@ -67,18 +70,23 @@ class Float16(Compressor):
 
     def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
         exponent = math.frexp(float(np.abs(v).max()))[1] - 15
-        return join(np.array([exponent], np.int32), _scaled(v, -exponent).astype(np.float16))
+        return concat_bytes(np.array([exponent], np.int32), _scale_by_power_of_two(v, -exponent).astype(np.float16))
 
     def unpack_into(self, out: Array, message: Array, scale: float) -> None:
-        exponent, values = take(message, 1, np.int32)
-        out += _scaled(values.view(np.float16).astype(out.dtype), int(exponent[0])) * out.dtype.type(scale)
+        exponent, values = read_values(message, 1, np.int32)
+        out += _scale_by_power_of_two(values.view(np.float16).astype(out.dtype), int(exponent[0])) * out.dtype.type(
+            scale
+        )
 
 
 @dataclass(frozen=True)
 class BFloat16(Compressor):
-    """The upper half of a float32, rounded to even: 8 significant bits, the range of float32 (beyond, its ends).
+    """Compress gradients to bfloat16, rounding to nearest even and saturating on overflow.
 
-    Sums are formed in the vector's own precision.
+    Sums are computed in the original dtype.
+
+    Args:
+        feedback: Use error feedback, which adds the compression error to the next gradient.
     """
 
     route: ClassVar[Route] = "two_phase"
@@ -99,7 +107,7 @@ class BFloat16(Compressor):
         odd = (bits >> np.uint32(16)) & np.uint32(1)
         bits += odd
         bits += np.uint32(0x7FFF)
-        return join((bits >> np.uint32(16)).astype(np.uint16))
+        return concat_bytes((bits >> np.uint32(16)).astype(np.uint16))
 
     def unpack_into(self, out: Array, message: Array, scale: float) -> None:
         values = (message.view(np.uint16).astype(np.uint32) << np.uint32(16)).view(np.float32)
@@ -108,7 +116,12 @@ class BFloat16(Compressor):
 
 @dataclass(frozen=True)
 class Int8(Compressor):
-    """Each block of elements on 256 steps from its minimum to its maximum: lo + code (hi - lo) / 255."""
+    """Quantize gradients to 256 evenly spaced levels between the minimum and maximum of each block.
+
+    Args:
+        block: Number of consecutive elements that share a scale.
+        feedback: Use error feedback, which adds the compression error to the next gradient.
+    """
 
     route: ClassVar[Route] = "two_phase"
     block: int = field(default=512, metadata=COUNT)
@@ -128,27 +141,27 @@ class Int8(Compressor):
         rows = as_rows(v, self.block, v[-1])
         lo, hi = rows.min(axis=1), rows.max(axis=1)
         width = hi / LEVELS - lo / LEVELS
-        # Halves, since hi - lo may overflow; a block of equal elements has no width, and all its codes are 0.
+        # Halve the values, because hi - lo can overflow. A constant block has width 0 and all codes 0.
         codes = rows / 2
         codes -= (lo / 2)[:, None]
         half = (width / 2)[:, None]
         np.divide(codes, half, out=codes, where=half > 0)
         np.rint(codes, out=codes)
         np.clip(codes, 0, LEVELS, out=codes)
-        return join(lo, width, codes.astype(np.uint8).reshape(-1)[: v.size])
+        return concat_bytes(lo, width, codes.astype(np.uint8).reshape(-1)[: v.size])
 
     def unpack_into(self, out: Array, message: Array, scale: float) -> None:
         count = -(-out.size // self.block)
-        lo, rest = take(message, count, out.dtype)
-        width, codes = take(rest, count, out.dtype)
+        lo, rest = read_values(message, count, out.dtype)
+        width, codes = read_values(rest, count, out.dtype)
         rows = as_rows(codes, self.block).astype(out.dtype)
         rows *= (width / 2)[:, None]
         rows += (lo / 2)[:, None]
         out += rows.reshape(-1)[: out.size] * out.dtype.type(2 * scale)
 
 
-def _scaled(v: Array, exponent: int) -> Array:
-    """v times 2^exponent."""
-    # A product is ten times as fast, but 2^exponent itself may lie outside float32.
+def _scale_by_power_of_two(v: Array, exponent: int) -> Array:
+    """Return v * 2^exponent."""
+    # Multiplying is ten times faster than ldexp, but 2^exponent may not fit float32.
     scaled: Array = v * v.dtype.type(2.0**exponent) if abs(exponent) < 100 else np.ldexp(v, exponent)
     return scaled

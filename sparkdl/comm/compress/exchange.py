@@ -1,4 +1,4 @@
-"""Sums of compressed vectors over all ranks."""
+"""Allreduce of compressed gradients."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm.chooser import AllReducer
 from sparkdl.comm.collectives import allgather, allgatherv, allreduce
-from sparkdl.comm.compress.base import Compressor, Summable, SumRanks, finite, poisoned
+from sparkdl.comm.compress.base import Compressor, Summable, SumRanks, finite, is_nonfinite_marker
 from sparkdl.comm.compress.memory import CompressorState
 from sparkdl.comm.schedules import cuts
 from sparkdl.comm.transport.base import Transport
@@ -19,37 +19,52 @@ from sparkdl.comm.transport.metered import Metered
 
 __all__ = ["Traffic", "compressed_allreduce", "generator_for"]
 
-PURPOSE = 0xC0  # sets these random numbers apart from others drawn with the same seed
+RANDOM_STREAM = 0xC0  # separates this random stream from others with the same seed
 
 
 class Traffic(NamedTuple):
-    """Bytes that this rank sent, and what a ring would have sent of the vector as it is."""
+    """The network traffic of one rank in one compressed exchange.
+
+    Attributes:
+        sent: Bytes sent.
+        dense: Bytes that the exchange would have sent without compression.
+    """
 
     sent: int
     dense: int
 
     @property
     def ratio(self) -> float:
-        """Sent to dense; 1 where a ring has nothing to send."""
+        """Compressed bytes divided by uncompressed bytes, or 1 if there is nothing to send."""
         return self.sent / self.dense if self.dense else 1.0
 
 
 class _Piece(NamedTuple):
-    """The message of the result's elements [start, stop), or of an addend of them."""
+    """A compressed message to decode and add to elements [start, stop) of the result."""
 
     start: int
     stop: int
     message: Array
 
 
-_Way = tuple[list[_Piece], Callable[[Array], None]]
-"""What makes up the result, and what takes off a vector that which this rank got through."""
+_ExchangeResult = tuple[list[_Piece], Callable[[Array], None]]
+"""The messages that sum to the result, and a function that subtracts this rank's sent values from its residual."""
 
 
 def generator_for(compressor: Compressor, seed: int, step: int, rank: int) -> np.random.Generator:
-    """The random numbers of one message: the same on all ranks where messages are summed, else the rank's own."""
+    """Create the random generator for compressing one message.
+
+    Args:
+        compressor: The compressor.
+        seed: The run's seed.
+        step: The training step.
+        rank: This rank. Ignored for `Summable` compressors, which need the same numbers on all ranks.
+
+    Returns:
+        The seeded generator.
+    """
     shared = compressor.route == "reduce"
-    return np.random.default_rng((seed, PURPOSE, step) if shared else (seed, PURPOSE, step, rank))
+    return np.random.default_rng((seed, RANDOM_STREAM, step) if shared else (seed, RANDOM_STREAM, step, rank))
 
 
 def compressed_allreduce(
@@ -62,13 +77,27 @@ def compressed_allreduce(
     tag: int = 0,
     reducer: AllReducer | None = None,
 ) -> Traffic:
-    """Sum over all ranks what compression leaves of vec (n,), in place; all ranks end with the same bits.
+    """Sum a vector across ranks with compression, in place. The result is identical on all ranks.
 
-    `state`, from `compressor.init`, changes too. What was not sent stays in the memories: over any number of calls, the
-    results and what all memories hold at the end make up the sum of all inputs. Where a rank's vector is not finite,
-    every element is NaN on all ranks and no memory changes (by the dense route, NaN or infinite is what the sum of that
-    element is). What must be exact, such as counts, is no part of vec. `reducer` chooses the allreduce of the routes
-    that have one, by default a ring.
+    With error feedback, the results of all calls plus the final residuals equal the sum of all inputs. If any rank's
+    vector is not finite, the whole result is NaN and no residual changes; without compression, only the affected
+    elements are.
+
+    Args:
+        t: This rank's transport.
+        compressor: The compressor.
+        vec: The vector (n,). It must not contain values that need to be exact, such as counts.
+        state: This rank's compressor state, updated in place.
+        seed: The run's seed.
+        step: The training step.
+        tag: Message tag, which must match on all ranks.
+        reducer: Selects the allreduce algorithm, where one is needed. Defaults to a ring.
+
+    Returns:
+        The bytes sent, compared with an uncompressed ring allreduce.
+
+    Raises:
+        CommError: If communication fails.
     """
     meter, dense = Metered(t), 2 * (t.size - 1) * vec.nbytes // t.size
 
@@ -89,12 +118,12 @@ def compressed_allreduce(
     if not finite(due):
         due = np.full_like(due, np.nan)
     if isinstance(compressor, Summable):
-        pieces, subtract = _reduced(compressor, due, state, rng, reduce)
+        pieces, subtract = _exchange_by_allreduce(compressor, due, state, rng, reduce)
     elif compressor.route == "gather":
-        pieces, subtract = _gathered(meter, compressor, due, state, rng, tag)
+        pieces, subtract = _exchange_by_allgather(meter, compressor, due, state, rng, tag)
     else:
-        pieces, subtract = _two_phase(meter, compressor, due, state, rng, tag)
-    if any(poisoned(piece.message) for piece in pieces):
+        pieces, subtract = _exchange_in_two_phases(meter, compressor, due, state, rng, tag)
+    if any(is_nonfinite_marker(piece.message) for piece in pieces):
         vec.fill(np.nan)
     else:
         compressor.memory.keep(vec, due, subtract, state)
@@ -104,28 +133,28 @@ def compressed_allreduce(
     return Traffic(meter.sent_bytes, dense)
 
 
-def _reduced(
+def _exchange_by_allreduce(
     compressor: Summable, due: Array, state: CompressorState, rng: np.random.Generator, reduce: SumRanks
-) -> _Way:
+) -> _ExchangeResult:
     own, total = compressor.rounds(due, state, rng, reduce)
     return [_Piece(0, due.size, total)], lambda out: compressor.add_into(out, own, -1.0)
 
 
-def _gathered(
+def _exchange_by_allgather(
     t: Transport, compressor: Compressor, due: Array, state: CompressorState, rng: np.random.Generator, tag: int
-) -> _Way:
+) -> _ExchangeResult:
     own = compressor.message(due, state, rng)
     pieces = [_Piece(0, due.size, message) for message in allgatherv(t, own, tag)]
     return pieces, lambda out: compressor.add_into(out, own, -1.0)
 
 
-def _two_phase(
+def _exchange_in_two_phases(
     t: Transport, compressor: Compressor, due: Array, state: CompressorState, rng: np.random.Generator, tag: int
-) -> _Way:
-    """Chunk r of all ranks to rank r, and the message of its sum to all.
+) -> _ExchangeResult:
+    """Run a compressed reduce-scatter followed by a compressed allgather.
 
-    A chunk does not travel to its own rank, so it is compressed once only, with the sum. That one rank's vector is not
-    finite shows in the sum of each chunk, and so on all ranks.
+    A rank's own chunk is compressed only once, as part of the sum. A non-finite input reaches every chunk, and so every
+    rank.
     """
     bounds = cuts(due.size, t.size)
     chunks = list(pairwise(bounds))
@@ -144,11 +173,11 @@ def _two_phase(
             compressor.add_into(total, incoming)
     for send in sends:
         send.wait()
-    places = (0, *np.cumsum([compressor.nbytes(stop - start, due.itemsize) for start, stop in chunks]).tolist())
-    messages = np.empty(places[-1], np.uint8)
-    messages[places[t.rank] : places[t.rank + 1]] = compressor.message(total, state, rng)
-    allgather(t, messages, places, tag)
-    pieces = [_Piece(*chunk, messages[i:j]) for chunk, (i, j) in zip(chunks, pairwise(places), strict=True)]
+    offsets = (0, *np.cumsum([compressor.nbytes(stop - start, due.itemsize) for start, stop in chunks]).tolist())
+    messages = np.empty(offsets[-1], np.uint8)
+    messages[offsets[t.rank] : offsets[t.rank + 1]] = compressor.message(total, state, rng)
+    allgather(t, messages, offsets, tag)
+    pieces = [_Piece(*chunk, messages[i:j]) for chunk, (i, j) in zip(chunks, pairwise(offsets), strict=True)]
 
     def subtract(residual: Array) -> None:
         for start, stop, message in out:

@@ -1,7 +1,7 @@
-"""Memories of what compressors have not sent yet: error feedback, with and without momentum.
+"""Error-feedback policies, which carry the compression error over to the next step.
 
-What one vector owes is added to the next, so that all vectors must be in one unit: parts of updates, that is of means.
-Sums would not do, since each is divided by a weight of its own.
+The residual is added to the next vector, so all vectors must have the same scale. Pass contributions to the mean
+gradient, not raw sums, whose divisor changes from step to step.
 """
 
 from __future__ import annotations
@@ -21,24 +21,47 @@ CompressorState = dict[str, Array]
 
 
 class Memory(ABC):
-    """Turns a vector into what is due, and keeps what of it a message leaves out. State is explicit: vectors (n,)."""
+    """Base class of error-feedback policies, which track the part of a gradient that compression dropped."""
 
     @abstractmethod
     def init(self, size: int, dtype: np.dtype[Any]) -> CompressorState:
-        """Zeroed vectors."""
+        """Create the initial error-feedback state.
+
+        Args:
+            size: Number of elements in the gradient.
+            dtype: The gradient's dtype.
+
+        Returns:
+            Zeroed state vectors by name.
+        """
 
     @abstractmethod
     def due(self, vec: Array, state: CompressorState) -> Array:
-        """What is to be sent if vec is added to the memory; neither changes. May be vec itself."""
+        """Add the residual to a gradient, without modifying either.
+
+        Args:
+            vec: The new gradient (n,).
+            state: The state created by `init`.
+
+        Returns:
+            The vector to compress, which may be `vec` itself.
+        """
 
     @abstractmethod
     def keep(self, vec: Array, due: Array, subtract: Callable[[Array], None], state: CompressorState) -> None:
-        """Remember, once the message is sent, what it left of `due`; `subtract(x)` subtracts what it decodes to."""
+        """Store the new residual after a message has been sent.
+
+        Args:
+            vec: The gradient that was passed to `due`.
+            due: The vector that `due` returned.
+            subtract: Subtracts the decoded message from its argument, in place.
+            state: The state to update in place.
+        """
 
 
 @dataclass(frozen=True)
 class Forgetful(Memory):
-    """Keeps nothing: for what is exact, or unbiased."""
+    """No error feedback: discard the compression error. Suits lossless and unbiased compressors."""
 
     def init(self, size: int, dtype: np.dtype[Any]) -> CompressorState:
         return {}
@@ -52,10 +75,10 @@ class Forgetful(Memory):
 
 @dataclass(frozen=True)
 class ErrorFeedback(Memory):
-    """Error feedback: v = e + g; send C(v); e = v - D(C(v)).
+    """Add each step's compression error to the next gradient.
 
-    All that was sent and the last e make up the sum of all g. (Seide et al. 2014; Karimireddy et al. 2019,
-    arXiv:1901.09847.)
+    With residual e: v = e + g; send compress(v); e = v - decompress(compress(v)) (Seide et al. 2014; Karimireddy et al.
+    2019, arXiv:1901.09847).
     """
 
     def init(self, size: int, dtype: np.dtype[Any]) -> CompressorState:
@@ -74,10 +97,13 @@ class ErrorFeedback(Memory):
 
 @dataclass(frozen=True)
 class MomentumResidual(Memory):
-    """Momentum before the memory: u <- m u + g; v <- v + u; send the top of v; u = 0 where it was sent.
+    """Error feedback with momentum correction and masking (Lin et al. 2018, arXiv:1712.01887).
 
-    What waits gathers the momentum it would have had, and what was sent does not push on in a stale direction (Lin et
-    al. 2018, arXiv:1712.01887). The optimizer behind it has no momentum of its own.
+    The update is u <- momentum u + g; v <- v + u. The largest elements of v are sent, and u is reset there to avoid
+    stale momentum. Use an optimizer without momentum.
+
+    Args:
+        momentum: Momentum factor.
     """
 
     momentum: float

@@ -1,37 +1,35 @@
-"""Bits and bytes of messages."""
+"""Byte and bit packing for compressed messages."""
 
 from __future__ import annotations
-
-from typing import Any
 
 import numpy as np
 from numpy.typing import DTypeLike
 
 from sparkdl._typing import Array
 
-__all__ = ["as_rows", "join", "pack_codes", "packed_bytes", "take", "unpack_codes"]
+__all__ = ["as_rows", "concat_bytes", "pack_codes", "packed_bytes", "read_values", "unpack_codes"]
 
 
-def join(*parts: Array) -> Array:
-    """The bytes of the parts, one after the other."""
+def concat_bytes(*parts: Array) -> Array:
+    """Concatenate the raw bytes of the arrays into one uint8 array."""
     return np.concatenate([np.ascontiguousarray(part).reshape(-1).view(np.uint8) for part in parts])
 
 
-def take(message: Array, count: int, dtype: DTypeLike) -> tuple[Array, Array]:
-    """The first `count` values of `dtype`, a view, and the rest of the message."""
+def read_values(message: Array, count: int, dtype: DTypeLike) -> tuple[Array, Array]:
+    """Split a message into a view of its first `count` values of `dtype` and the remaining bytes."""
     nbytes = count * np.dtype(dtype).itemsize
     return message[:nbytes].view(dtype), message[nbytes:]
 
 
 def packed_bytes(count: int, bits: int) -> int:
-    """Bytes of `count` codes of 1, 2, 4 or 8 bits."""
+    """Return the number of bytes needed for `count` codes of 1, 2, 4 or 8 bits."""
     return -(-count * bits // 8)
 
 
 def pack_codes(codes: Array, bits: int) -> Array:
-    """Codes (n,) uint8 below 2^bits, in ceil(n bits / 8) bytes; bits is 1, 2, 4 or 8.
+    """Pack n uint8 codes of 1, 2, 4 or 8 bits into m = ceil(n bits / 8) bytes.
 
-    Byte i holds codes i, i + m, i + 2 m, ..., m the number of bytes: whole slices are shifted at once.
+    Byte i holds codes i, i + m, i + 2m and so on, so packing only shifts contiguous slices.
     """
     m = packed_bytes(codes.size, bits)
     out = codes[:m].copy()
@@ -42,7 +40,7 @@ def pack_codes(codes: Array, bits: int) -> Array:
 
 
 def unpack_codes(packed: Array, bits: int, count: int) -> Array:
-    """The codes (count,) uint8 that `pack_codes` packed."""
+    """Unpack `count` uint8 codes from the output of `pack_codes`."""
     m, mask = packed.size, np.uint8((1 << bits) - 1)
     codes = np.empty(m * (8 // bits), np.uint8)
     for k in range(8 // bits):
@@ -50,8 +48,8 @@ def unpack_codes(packed: Array, bits: int, count: int) -> Array:
     return codes[:count]
 
 
-def as_rows(v: Array, block: int, fill: Any = 0) -> Array:
-    """v (n,) as (rows, block), the last row filled up; one row of n where n < block. A view where nothing is filled."""
+def as_rows(v: Array, block: int, fill: float = 0) -> Array:
+    """Reshape a vector to rows of `block` elements, padding with `fill`. A shorter vector becomes one row."""
     block = min(block, v.size)
     missing = -v.size % block
     if missing:

@@ -1,4 +1,4 @@
-"""The names under which a configuration finds compressors."""
+"""Compressor classes by configuration name."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One bit for every element, and a memory for what it leaves out."""
+"""One-bit gradient compression."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment
 from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Memory
-from sparkdl.comm.compress.packing import as_rows, join, take
-from sparkdl.errors import InvalidValueError
+from sparkdl.comm.compress.packing import as_rows, concat_bytes, read_values
 from sparkdl.fields import COUNT
 
 __all__ = ["OneBit"]
@@ -20,20 +19,17 @@ __all__ = ["OneBit"]
 
 @dataclass(frozen=True)
 class OneBit(Compressor):
-    """The sign of each element, and of each block what the signs stand for.
+    """Send only the sign of each gradient element, plus per-block magnitudes. Error feedback is always on.
 
-    "two_means": the mean of the elements >= 0 and that of those < 0 (Seide et al. 2014, 1-bit SGD). "mean_abs":
-    mean|v| sign(v) (Karimireddy et al. 2019, arXiv:1901.09847).
+    Args:
+        scale: "two_means" decodes to the block's mean non-negative or mean negative value (Seide et al. 2014).
+            "mean_abs" decodes to plus or minus its mean absolute value (Karimireddy et al. 2019, arXiv:1901.09847).
+        block: Number of consecutive elements that share a scale.
     """
 
     route: ClassVar[Route] = "two_phase"
     scale: Literal["two_means", "mean_abs"] = "two_means"
     block: int = field(default=2048, metadata=COUNT)
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if self.scale not in ("two_means", "mean_abs"):
-            raise InvalidValueError(f'OneBit(scale={self.scale!r}): scale must be "two_means" or "mean_abs".')
 
     @property
     def memory(self) -> Memory:
@@ -58,12 +54,12 @@ class OneBit(Compressor):
         else:
             high = (above - below) / counts
             low = -high
-        return join(high.astype(v.dtype), low.astype(v.dtype), np.packbits(v >= 0))
+        return concat_bytes(high.astype(v.dtype), low.astype(v.dtype), np.packbits(v >= 0))
 
     def unpack_into(self, out: Array, message: Array, scale: float) -> None:
         count = -(-out.size // self.block)
-        high, rest = take(message, count, out.dtype)
-        low, bits = take(rest, count, out.dtype)
+        high, rest = read_values(message, count, out.dtype)
+        low, bits = read_values(rest, count, out.dtype)
         rows = as_rows(np.unpackbits(bits, count=out.size).view(np.bool_), self.block)
         decoded = np.where(rows, high[:, None], low[:, None]).reshape(-1)[: out.size]
         decoded *= out.dtype.type(scale)

@@ -1,4 +1,4 @@
-"""Few levels, rounded at random: the message is right on average, and no memory is needed."""
+"""Quantizers with stochastic rounding, which need no error feedback."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment
 from sparkdl.comm.compress.memory import CompressorState, Forgetful, Memory
-from sparkdl.comm.compress.packing import as_rows, join, pack_codes, packed_bytes, take, unpack_codes
-from sparkdl.errors import InvalidValueError
+from sparkdl.comm.compress.packing import as_rows, concat_bytes, pack_codes, packed_bytes, read_values, unpack_codes
 from sparkdl.fields import COUNT, NON_NEGATIVE, Interval
 
 __all__ = ["QSGD", "TernGrad"]
@@ -21,11 +20,14 @@ __all__ = ["QSGD", "TernGrad"]
 
 @dataclass(frozen=True)
 class QSGD(Compressor):
-    """Random rounding to s = `levels` magnitudes: norm sign(x) floor(s |x| / norm + u) / s, u uniform in [0, 1).
+    """Quantize gradients by unbiased stochastic rounding (Alistarh et al. 2017, arXiv:1610.02132).
 
-    The norm is that of a block: its largest element ("max"), or its Euclidean norm ("l2"), with which most elements
-    round to 0. Codes take 2 bits with 1 level, 4 with up to 7, 8 with up to 127. (Alistarh et al. 2017,
-    arXiv:1610.02132.)
+    An element x becomes norm sign(x) floor(levels abs(x) / norm + u) / levels, with u uniform in [0, 1).
+
+    Args:
+        levels: Number of nonzero magnitudes. An element takes 2 bits for 1 level, 4 for up to 7, and 8 for up to 127.
+        block: Number of consecutive elements that share a scale.
+        norm: The block's scale: its largest magnitude ("max") or Euclidean norm ("l2"), which rounds most values to 0.
     """
 
     route: ClassVar[Route] = "gather"
@@ -33,18 +35,13 @@ class QSGD(Compressor):
     block: int = field(default=512, metadata=COUNT)
     norm: Literal["max", "l2"] = "max"
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if self.norm not in ("max", "l2"):
-            raise InvalidValueError(f'QSGD(norm={self.norm!r}): norm must be "max" or "l2".')
-
     @property
     def memory(self) -> Memory:
         return Forgetful()
 
     @property
     def bits(self) -> int:
-        """Of one code."""
+        """The number of bits per encoded element."""
         return 2 if self.levels == 1 else 4 if self.levels <= 7 else 8
 
     def slots(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
@@ -57,7 +54,7 @@ class QSGD(Compressor):
         rows = as_rows(v, self.block)
         scales = np.abs(rows).max(axis=1)
         if self.norm == "l2":
-            # Divided by the maximum first: squares of what is very small or large would leave the range.
+            # Divide by the maximum first, so that the squares neither overflow nor underflow.
             ratios = np.divide(rows, scales[:, None], out=np.zeros_like(rows), where=scales[:, None] > 0)
             scales *= np.sqrt(np.square(ratios).sum(axis=1))
         return _pack(rows, scales, self.levels, self.bits, v.size, rng)
@@ -68,10 +65,13 @@ class QSGD(Compressor):
 
 @dataclass(frozen=True)
 class TernGrad(Compressor):
-    """Each element becomes -m, 0 or m, with m the largest of its block, and |x| / m the chance of not being 0.
+    """Quantize gradients stochastically to -m, 0 or m (Wen et al. 2017, arXiv:1705.07878).
 
-    Elements are clipped at `clip` root mean squares of the block first, so that one outlier does not make noise of all
-    others; 0 leaves them, and only then is the message right on average. (Wen et al. 2017, arXiv:1705.07878.)
+    m is the largest magnitude in the block, and an element x is nonzero with probability abs(x) / m.
+
+    Args:
+        clip: Clip outliers to this multiple of the block's root mean square. 0 disables clipping and is unbiased.
+        block: Number of consecutive elements that share a scale.
     """
 
     route: ClassVar[Route] = "gather"
@@ -107,20 +107,20 @@ def _nbytes(size: int, itemsize: int, block: int, bits: int) -> int:
 
 
 def _pack(rows: Array, scales: Array, levels: int, bits: int, size: int, rng: np.random.Generator) -> Array:
-    """Scales (rows,) and codes: level with its sign, from -levels to levels, as level + levels."""
+    """Round the rows stochastically, and pack their scales followed by the codes, signed level + `levels`."""
     safe = np.where(scales > 0, scales, 1)[:, None]
     level = np.abs(rows) / safe  # the scale may be subnormal: divide first
     level *= levels
     level += rng.random(rows.shape, np.float32 if rows.dtype == np.float32 else np.float64)
     np.floor(level, out=level)
-    np.minimum(level, levels, out=level)  # beyond the scale, or where the sum was rounded up
+    np.minimum(level, levels, out=level)  # clipped values, or rounding in the addition
     np.copysign(level, rows, out=level)
     level += levels
-    return join(scales, pack_codes(level.astype(np.uint8).reshape(-1)[:size], bits))
+    return concat_bytes(scales, pack_codes(level.astype(np.uint8).reshape(-1)[:size], bits))
 
 
 def _unpack_into(out: Array, message: Array, scale: float, block: int, levels: int, bits: int) -> None:
-    scales, packed = take(message, math.ceil(out.size / block), out.dtype)
+    scales, packed = read_values(message, math.ceil(out.size / block), out.dtype)
     rows = as_rows(unpack_codes(packed, bits, out.size), block).astype(out.dtype)
     rows -= levels
     rows *= (scales / levels)[:, None]

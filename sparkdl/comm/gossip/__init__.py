@@ -1,4 +1,4 @@
-"""Decentralised averaging: topologies, mixing weights, and the exchanges over them."""
+"""Decentralized (gossip) averaging: topologies, mixing weights and exchanges between neighbors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The contract of a topology: which rank sends to which in a step, a pure function that every rank evaluates."""
+"""The interface of gossip topologies."""
 
 from __future__ import annotations
 
@@ -12,10 +12,13 @@ __all__ = ["Neighbours", "Topology", "directed", "undirected"]
 
 
 class Neighbours(NamedTuple):
-    """The ranks that one rank sends to, and those it receives from, each once and without itself.
+    """One rank's neighbors in one gossip step, without duplicates or the rank itself.
 
-    Targets come in the order of how far on they are, sources of how far back: all ranks send equally far at a time, and
-    no rank is sent two messages at once.
+    Sorting by distance staggers the traffic, so that ranks do not all send to the same receiver at once.
+
+    Attributes:
+        targets: The ranks to send to, by increasing distance ahead.
+        sources: The ranks to receive from, by increasing distance behind.
     """
 
     targets: tuple[int, ...]
@@ -23,9 +26,11 @@ class Neighbours(NamedTuple):
 
 
 class Topology(ABC):
-    """A graph over `size` ranks for each step. Subclasses are frozen dataclasses and final.
+    """Base class of gossip communication graphs. Subclasses are frozen dataclasses.
 
-    `static`: the graph is the same in all steps. `rotational`: rank r's neighbours are rank 0's, r further on.
+    Attributes:
+        static: True if the graph is the same in every step.
+        rotational: True if rank r's neighbors are those of rank 0, shifted by r.
     """
 
     static: ClassVar[bool] = True
@@ -36,11 +41,11 @@ class Topology(ABC):
 
     @abstractmethod
     def __call__(self, step: int, rank: int, size: int) -> Neighbours:
-        """The neighbours of `rank` in `step`."""
+        """Return the neighbors of `rank` among `size` ranks in the given step. Must be a pure function."""
 
 
 def directed(rank: int, size: int, targets: Iterable[int], sources: Iterable[int]) -> Neighbours:
-    """Neighbours in their order; repeated ranks count once, and the rank itself does not."""
+    """Build a rank's sorted neighbor lists, dropping duplicates and the rank itself."""
     return Neighbours(
         tuple(sorted({*targets} - {rank}, key=lambda peer: (peer - rank) % size)),
         tuple(sorted({*sources} - {rank}, key=lambda peer: (rank - peer) % size)),
@@ -48,6 +53,6 @@ def directed(rank: int, size: int, targets: Iterable[int], sources: Iterable[int
 
 
 def undirected(rank: int, size: int, peers: Iterable[int]) -> Neighbours:
-    """Neighbours that both send and receive."""
+    """Build neighbor lists in which each peer is both a target and a source."""
     both = tuple(peers)
     return directed(rank, size, both, both)

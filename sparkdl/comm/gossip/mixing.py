@@ -1,4 +1,4 @@
-"""The combine step of gossip: each rank takes in what its neighbours hold, one message an edge, full duplex."""
+"""Synchronous gossip steps, in which each rank averages its vector with those of its neighbors."""
 
 from __future__ import annotations
 
@@ -22,10 +22,19 @@ BLOCK = 32768  # elements
 
 
 def mix(t: Transport, topology: Topology, vec: Array, step: int, tag: int = 0) -> None:
-    """Average vec (n,) with the neighbours', in place: x_i <- sum_j W_ij x_j, Metropolis weights. The mean stays.
+    """Average a vector with the neighbors' vectors in place, using Metropolis weights.
 
-    Before the local update it makes D-PSGD's combine-then-adapt, after it adapt-then-combine (Lian et al. 2017,
-    arXiv:1705.09056). The graph must be balanced, see `check_topology`.
+    The mean over all ranks is preserved (D-PSGD; Lian et al. 2017, arXiv:1705.09056).
+
+    Args:
+        t: This rank's transport.
+        topology: The graph, which must be balanced (see `check_topology`).
+        vec: Contiguous vector (n,), overwritten with the result.
+        step: The gossip step, which selects the graph.
+        tag: Message tag, which must match on all ranks.
+
+    Raises:
+        CommError: If communication fails.
     """
     targets, sources = topology(step, t.rank, t.size)
     own, weights = mixing_weights(topology, step, t.rank, t.size)
@@ -47,7 +56,7 @@ def mix(t: Transport, topology: Topology, vec: Array, step: int, tag: int = 0) -
 
 
 def _blend(a: Array, weight_a: float, b: Array, weight_b: float) -> None:
-    """a <- weight_a a + weight_b b, in place, by parts that the cache holds; b is used up."""
+    """Compute a = weight_a * a + weight_b * b in place, in cache-sized blocks. Overwrites b."""
     for at in range(0, a.size, BLOCK):
         part, other = a[at : at + BLOCK], b[at : at + BLOCK]
         part *= weight_a
@@ -56,10 +65,21 @@ def _blend(a: Array, weight_a: float, b: Array, weight_b: float) -> None:
 
 
 def push_sum_mix(t: Transport, topology: Topology, vec: Array, weight: float, step: int, tag: int = 0) -> float:
-    """Average over any directed graph: x <- A x in place, w <- A w returned, with A_ij = 1 / (1 + targets of j).
+    """Run one push-sum step on any directed graph (SGP; Assran et al. 2019, arXiv:1811.10792).
 
-    Sums over the ranks stay, so that z = x / w of every rank tends to the mean of x over that of w, which starts at 1.
-    The gradient is taken at z, the step from x (SGP; Assran et al. 2019, arXiv:1811.10792).
+    Each rank splits its vector and weight equally between itself and its targets, so vec / weight converges to the
+    mean. Compute gradients at vec / weight and apply them to vec.
+
+    Args:
+        t: This rank's transport.
+        topology: The communication graph.
+        vec: Contiguous vector (n,), overwritten with the result.
+        weight: This rank's push-sum weight, initially 1.
+        step: The gossip step, which selects the graph.
+        tag: Message tag, which must match on all ranks.
+
+    Returns:
+        The new push-sum weight.
     """
     targets, sources = topology(step, t.rank, t.size)
     share = np.append(vec, vec.dtype.type(weight))
@@ -75,7 +95,16 @@ def push_sum_mix(t: Transport, topology: Topology, vec: Array, weight: float, st
 
 
 def compressed_mix_init(compressor: Compressor, vec: Array, segments: Sequence[Segment] = ()) -> CompressorState:
-    """The state of `compressed_mix` for vectors like vec (n,): this rank's public copy, and its neighbours'."""
+    """Create the state for `compressed_mix`.
+
+    Args:
+        compressor: The compressor.
+        vec: A vector with the size and dtype to mix.
+        segments: The position and shape of each tensor in the vector.
+
+    Returns:
+        The compressor's state, plus zeroed estimates of this rank's vector and of its neighborhood's average.
+    """
     slots = compressor.slots(vec.size, vec.dtype, segments)
     return slots | {"public": np.zeros_like(vec), "neighbourhood": np.zeros_like(vec)}
 
@@ -91,11 +120,27 @@ def compressed_mix(
     rate: float = 1.0,
     tag: int = 0,
 ) -> Traffic:
-    """Mix by messages of what has changed, in place; the mean stays, whatever compression loses.
+    """Run one gossip step with compressed differences (CHOCO; Koloskova et al. 2019, arXiv:1902.00340).
 
-    Every rank has a public copy p_i that its neighbours can follow: send q_i = C(x_i - p_i); p_i <- p_i + q_i;
-    s_i <- s_i + sum_j W_ij q_j; x_i <- x_i + rate (s_i - p_i). The rougher the compressor, the lower the rate must be.
-    (CHOCO; Koloskova et al. 2019, arXiv:1902.00340.) Errors: ValueError where the graph changes from step to step.
+    Neighbors track a public copy p_i of each vector x_i: send q_i = compress(x_i - p_i); p_i <- p_i + q_i; s_i <- s_i +
+    sum_j W_ij q_j; x_i <- x_i + rate (s_i - p_i). The mean over all ranks is preserved.
+
+    Args:
+        t: This rank's transport.
+        topology: A static communication graph.
+        compressor: The compressor.
+        vec: Contiguous vector (n,), overwritten with the result.
+        state: The state from `compressed_mix_init`, updated in place.
+        seed: The run's seed.
+        step: The gossip step.
+        rate: Consensus step size. Lossier compressors need a lower value.
+        tag: Message tag, which must match on all ranks.
+
+    Returns:
+        The bytes sent, compared with uncompressed gossip.
+
+    Raises:
+        ValueError: If the topology is not static.
     """
     if not topology.static:
         raise InvalidValueError(f"compressed gossip needs the same neighbours in every step; {topology} changes them")
@@ -120,7 +165,16 @@ def compressed_mix(
 
 
 def consensus_distance(t: Transport, vec: Array, tag: int = 0) -> float:
-    """Root mean square, over the ranks, of |x_i - mean x|; the same on all ranks. Costs one allreduce of vec (n,)."""
+    """Measure how far the ranks' vectors have drifted apart. Costs one allreduce of the vector.
+
+    Args:
+        t: This rank's transport.
+        vec: This rank's vector (n,).
+        tag: Message tag, which must match on all ranks.
+
+    Returns:
+        The root mean square, over ranks, of the Euclidean distance to the mean vector.
+    """
     mean = vec.astype(np.float64)
     allreduce(t, mean, "mean", tag=tag)
     mean -= vec

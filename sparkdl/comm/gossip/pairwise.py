@@ -1,13 +1,10 @@
-"""Asynchronous pairwise averaging: no rounds; a rank waits only for the one that it asks (AD-PSGD).
+"""Asynchronous pairwise averaging (AD-PSGD; Lian et al. 2018, arXiv:1710.06952).
 
-Ranks are active or passive. An active rank asks a passive one at any time, by `ask`; a passive one answers, by
-`answer`, from a thread for each rank that may ask, over a transport that joins just the two. Active ranks wait for
-passive ones only, and passive ones for none while they answer, so that no cycle of ranks can block. (Lian et al.
-2018, arXiv:1710.06952.)
+Active ranks start exchanges, and passive ranks serve them with one thread and transport per active rank. Passive ranks
+never wait for a third rank, so there can be no deadlock.
 
-The exchange is atomic on both sides. The passive rank sends x_p and adds (x_a - x_p) / 2 under one lock; the active
-one adds (x_p - x_a) / 2, of the x_a that it sent, to whatever its own vector has become meanwhile. The two changes are
-each other's negatives to the last bit: the sum over the ranks stays, whatever they update in between.
+The passive rank sends x_p and adds (x_a - x_p) / 2 under one lock. The active rank adds (x_p - x_a) / 2, using the x_a
+that it sent. The two changes are exact negatives, so concurrent training updates are not lost.
 """
 
 from __future__ import annotations
@@ -29,7 +26,11 @@ DONE, REQUEST = 0, 1
 
 @dataclass(frozen=True)
 class Bipartite:
-    """Even ranks are active, odd ones passive, and an active rank asks a passive one drawn at random each time."""
+    """The pairing for asynchronous gossip: even (active) ranks contact random odd (passive) ranks.
+
+    Args:
+        seed: Seed for the choice of peers.
+    """
 
     seed: int = field(default=0, metadata={"within": Interval(0, inf, "[)", integer=True)})
 
@@ -37,21 +38,29 @@ class Bipartite:
         check_fields(self)
 
     def active(self, rank: int) -> bool:
-        """Whether the rank asks; the others answer."""
+        """Return True if `rank` starts exchanges, and False if it serves them."""
         return rank % 2 == 0
 
     def peers(self, rank: int, size: int) -> range:
-        """Those that the rank may ask, or be asked by."""
+        """Return the possible partners of `rank` among `size` ranks: all ranks of the opposite parity."""
         return range(1 if self.active(rank) else 0, size, 2)
 
     def peer(self, step: int, rank: int, size: int) -> int | None:
-        """The rank that the active rank asks in its `step`; None if it is alone."""
+        """Draw the partner of an active `rank` for the given step. Return None if there is no other rank."""
         peers = self.peers(rank, size)
         return peers[int(np.random.default_rng((self.seed, step, rank)).integers(len(peers)))] if peers else None
 
 
 def ask(t: Transport, peer: int, vec: Array, lock: threading.Lock, tag: int = 0) -> None:
-    """Average vec (n,) with that of a passive peer, in place. Other threads change vec under the lock."""
+    """Start an exchange with a passive rank and average the two vectors, in place.
+
+    Args:
+        t: This rank's transport.
+        peer: The passive rank.
+        vec: Contiguous vector (n,), overwritten with the result.
+        lock: Guards `vec` against other threads.
+        tag: Message tag, which must match on all ranks.
+    """
     with lock:
         own = vec.copy()
     sends = [t.isend(peer, tag, np.array([REQUEST])), t.isend(peer, tag, own)]
@@ -66,7 +75,18 @@ def ask(t: Transport, peer: int, vec: Array, lock: threading.Lock, tag: int = 0)
 
 
 def answer(t: Transport, peer: int, vec: Array, lock: threading.Lock, tag: int = 0) -> bool:
-    """Wait for a request of an active peer and average vec (n,) with its vector, in place; False once it has left."""
+    """Wait for one request from an active rank and average the two vectors, in place.
+
+    Args:
+        t: This rank's transport.
+        peer: The active rank.
+        vec: Contiguous vector (n,), overwritten with the result.
+        lock: Guards `vec` against other threads.
+        tag: Message tag, which must match on all ranks.
+
+    Returns:
+        True after an exchange, or False if the peer has finished.
+    """
     t.recv(peer, tag, request := np.empty(1, np.int64))
     if request[0] == DONE:
         return False
@@ -81,5 +101,11 @@ def answer(t: Transport, peer: int, vec: Array, lock: threading.Lock, tag: int =
 
 
 def stop_asking(t: Transport, peer: int, tag: int = 0) -> None:
-    """Tell a passive peer that this rank will not ask again."""
+    """Notify a passive rank that this rank will send no more requests.
+
+    Args:
+        t: This rank's transport.
+        peer: The passive rank.
+        tag: Message tag, which must match on all ranks.
+    """
     t.isend(peer, tag, np.array([DONE])).wait()

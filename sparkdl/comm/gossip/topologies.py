@@ -1,4 +1,4 @@
-"""The topologies: rings, grids, stars, exponential, random and hierarchical graphs."""
+"""Built-in gossip topologies: ring, torus, star, complete, exponential, random and hierarchical graphs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from typing import ClassVar, Literal
 import numpy as np
 
 from sparkdl.comm.gossip.base import Neighbours, Topology, directed, undirected
-from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, Interval
 
 __all__ = [
@@ -31,14 +30,14 @@ NATURAL = {"within": Interval(0, inf, "[)", integer=True)}
 
 @dataclass(frozen=True)
 class Ring(Topology):
-    """Both neighbours on a ring, or one message each way round: "right" sends to the next rank, "left" to the last."""
+    """A ring topology.
+
+    Args:
+        direction: Send to the next rank ("right"), the previous rank ("left") or "both".
+    """
 
     rotational: ClassVar[bool] = True
     direction: Literal["both", "left", "right"] = "both"
-
-    def __post_init__(self) -> None:
-        if self.direction not in ("both", "left", "right"):
-            raise InvalidValueError(f'Ring(direction={self.direction!r}): direction must be "both", "left" or "right".')
 
     def __call__(self, step: int, rank: int, size: int) -> Neighbours:
         right, left = (rank + 1) % size, (rank - 1) % size
@@ -50,7 +49,7 @@ class Ring(Topology):
 
 @dataclass(frozen=True)
 class Torus(Topology):
-    """A grid, as square as the number of ranks allows, whose rows and columns are rings; a ring for a prime number."""
+    """A 2-D torus topology that is as square as possible. A prime number of ranks gives a ring."""
 
     def __call__(self, step: int, rank: int, size: int) -> Neighbours:
         rows = next(r for r in range(isqrt(size), 0, -1) if size % r == 0)
@@ -63,7 +62,7 @@ class Torus(Topology):
 
 @dataclass(frozen=True)
 class Star(Topology):
-    """All ranks with rank 0."""
+    """A star topology, in which every rank exchanges with rank 0."""
 
     def __call__(self, step: int, rank: int, size: int) -> Neighbours:
         return undirected(rank, size, (0,) if rank else range(size))
@@ -71,7 +70,7 @@ class Star(Topology):
 
 @dataclass(frozen=True)
 class Full(Topology):
-    """All ranks with all others."""
+    """A fully connected topology."""
 
     rotational: ClassVar[bool] = True
 
@@ -81,9 +80,10 @@ class Full(Topology):
 
 @dataclass(frozen=True)
 class Exponential(Topology):
-    """To the ranks 1, 2, 4, ... further on: log2 P messages, and a gap of 2 / (1 + log2 P) for even P.
+    """A topology in which each rank sends to the ranks 1, 2, 4, ... ahead of it.
 
-    (Ying et al. 2021, arXiv:2110.13363.)
+    P ranks send log2 P messages each. For even P the spectral gap is 2 / (1 + log2 P) (Ying et al. 2021,
+    arXiv:2110.13363).
     """
 
     rotational: ClassVar[bool] = True
@@ -95,9 +95,9 @@ class Exponential(Topology):
 
 @dataclass(frozen=True)
 class OnePeerExponential(Topology):
-    """To the rank 2^(step mod log2 P) further on: one message a step, and the exact mean every log2 P if P is 2^k.
+    """A topology that sends one message per step, cycling through the distances 1, 2, 4, ...
 
-    (Assran et al. 2019, arXiv:1811.10792.)
+    If the rank count P is a power of two, log2 P steps give the exact mean (Assran et al. 2019, arXiv:1811.10792).
     """
 
     rotational: ClassVar[bool] = True
@@ -110,34 +110,47 @@ class OnePeerExponential(Topology):
 
 @dataclass(frozen=True)
 class RandomPairs(Topology):
-    """Pairs drawn anew in each step, the same on all ranks; with an odd number one rank rests."""
+    """A topology that pairs the ranks randomly in each step. With an odd count, one rank is idle.
+
+    Args:
+        seed: Seed for the pairing, the same on all ranks.
+    """
 
     static: ClassVar[bool] = False
     seed: int = field(default=0, metadata=NATURAL)
 
     def __call__(self, step: int, rank: int, size: int) -> Neighbours:
-        partner = _partners(self.seed, step, size)[rank]
+        partner = _draw_partners(self.seed, step, size)[rank]
         return undirected(rank, size, (partner,))
 
 
 @dataclass(frozen=True)
 class RandomOut(Topology):
-    """Each rank to `out` others, drawn anew in each step; how many reach a rank is left to chance. For push-sum."""
+    """A topology in which each rank sends to random peers. It is unbalanced, so it requires push-sum.
+
+    Args:
+        out: Number of targets per rank and step.
+        seed: Seed for the choice of targets, the same on all ranks.
+    """
 
     static: ClassVar[bool] = False
     out: int = field(default=1, metadata=COUNT)
     seed: int = field(default=0, metadata=NATURAL)
 
     def __call__(self, step: int, rank: int, size: int) -> Neighbours:
-        targets = _targets(self.seed, step, size, min(self.out, size - 1))
-        return directed(rank, size, targets[rank], _sources(self.seed, step, size, len(targets[rank]))[rank])
+        targets = _draw_targets(self.seed, step, size, min(self.out, size - 1))
+        return directed(rank, size, targets[rank], _find_sources(self.seed, step, size, len(targets[rank]))[rank])
 
 
 @dataclass(frozen=True)
 class Hierarchical(Topology):
-    """Groups of `group` neighbouring ranks: `inner` steps all with all within a group, then one step between groups.
+    """A topology that alternates full averaging within groups with a ring exchange between groups.
 
-    Between groups, the i-th rank of each exchanges with the i-th ranks of the groups before and after it, in a ring.
+    Between groups, the i-th rank of each group exchanges with the i-th ranks of the two adjacent groups.
+
+    Args:
+        group: Number of consecutive ranks per group.
+        inner: Number of steps within groups before each step between groups.
     """
 
     static: ClassVar[bool] = False
@@ -145,11 +158,11 @@ class Hierarchical(Topology):
     inner: int = field(default=1, metadata=COUNT)
 
     def __call__(self, step: int, rank: int, size: int) -> Neighbours:
-        own, endpoint = divmod(rank, self.group)
+        own, local_rank = divmod(rank, self.group)
         if step % (self.inner + 1) < self.inner:
             return undirected(rank, size, range(own * self.group, min(size, (own + 1) * self.group)))
-        groups = -(-(size - endpoint) // self.group)  # those that have so many ranks
-        return undirected(rank, size, ((own + s) % groups * self.group + endpoint for s in (-1, 1)))
+        groups = -(-(size - local_rank) // self.group)  # the last group may be too small to take part
+        return undirected(rank, size, ((own + s) % groups * self.group + local_rank for s in (-1, 1)))
 
 
 TOPOLOGIES: dict[str, type[Topology]] = {
@@ -163,12 +176,12 @@ TOPOLOGIES: dict[str, type[Topology]] = {
     "random_out": RandomOut,
     "hierarchical": Hierarchical,
 }
-"""The names under which a configuration finds topologies."""
+"""Topology classes by configuration name."""
 
 
 @lru_cache(maxsize=64)
-def _partners(seed: int, step: int, size: int) -> tuple[int, ...]:
-    """The partner of each rank; its own where it has none."""
+def _draw_partners(seed: int, step: int, size: int) -> tuple[int, ...]:
+    """Draw a random partner for each rank. An unpaired rank is its own partner."""
     order = np.random.default_rng((seed, step)).permutation(size).tolist()
     partners = list(range(size))
     for a, b in zip(order[::2], order[1::2], strict=False):
@@ -177,9 +190,9 @@ def _partners(seed: int, step: int, size: int) -> tuple[int, ...]:
 
 
 @lru_cache(maxsize=64)
-def _targets(seed: int, step: int, size: int, out: int) -> tuple[tuple[int, ...], ...]:
+def _draw_targets(seed: int, step: int, size: int, out: int) -> tuple[tuple[int, ...], ...]:
     rng = np.random.default_rng((seed, step))
-    # Drawn among the others: a shift of 1 to size - 1.
+    # Shifts of 1 to size - 1 exclude the rank itself.
     return tuple(
         tuple((rank + 1 + s) % size for s in rng.choice(size - 1, out, replace=False).tolist()) if out else ()
         for rank in range(size)
@@ -187,9 +200,9 @@ def _targets(seed: int, step: int, size: int, out: int) -> tuple[tuple[int, ...]
 
 
 @lru_cache(maxsize=64)
-def _sources(seed: int, step: int, size: int, out: int) -> tuple[tuple[int, ...], ...]:
+def _find_sources(seed: int, step: int, size: int, out: int) -> tuple[tuple[int, ...], ...]:
     sources: list[list[int]] = [[] for _ in range(size)]
-    for rank, row in enumerate(_targets(seed, step, size, out)):
+    for rank, row in enumerate(_draw_targets(seed, step, size, out)):
         for target in row:
             sources[target].append(rank)
     return tuple(map(tuple, sources))

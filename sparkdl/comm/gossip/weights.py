@@ -1,4 +1,4 @@
-"""Mixing weights of a topology: as stochastic matrices, with their checks and their spectral gap."""
+"""Mixing matrices of gossip topologies, their validation and their spectral gap."""
 
 from __future__ import annotations
 
@@ -24,23 +24,39 @@ __all__ = [
 ]
 
 WeightRule = Literal["metropolis", "column"]
-"""metropolis: W_ij = 1 / max(d_i, d_j), d counting the rank itself, and W_ii what is left: doubly stochastic for
+"""metropolis: W_ij = 1 / max(d_i, d_j), d counting the rank itself, and W_ii the remainder: doubly stochastic for
 undirected graphs, and for directed ones in which all ranks have d - 1 sources and d - 1 targets. column: W_ij = 1 / d_j
 with d_j - 1 targets: column stochastic for any graph."""
 
 
 class Weights(NamedTuple):
-    """One row of W: the rank's own weight, and that of each source, in the order of `Neighbours.sources`."""
+    """One rank's row of the gossip mixing matrix.
+
+    Attributes:
+        own: The weight of the rank's own vector.
+        sources: The weight of each received vector, in the order of `Neighbours.sources`.
+    """
 
     own: float
     sources: tuple[float, ...]
 
 
 def mixing_weights(topology: Topology, step: int, rank: int, size: int, rule: WeightRule = "metropolis") -> Weights:
-    """The weights with which `rank` takes in its own vector and those of its sources."""
-    here = topology(step, rank, size)
-    degree = 1 + len(here.targets)
-    degrees = [1 + len(topology(step, source, size).targets) for source in here.sources]
+    """Compute one rank's averaging weights for a gossip step.
+
+    Args:
+        topology: The communication graph.
+        step: The gossip step, which selects the graph.
+        rank: The receiving rank.
+        size: Number of ranks.
+        rule: "metropolis" for doubly stochastic weights, or "column" for push-sum weights.
+
+    Returns:
+        The weights of the rank's own vector and of its sources.
+    """
+    local = topology(step, rank, size)
+    degree = 1 + len(local.targets)
+    degrees = [1 + len(topology(step, source, size).targets) for source in local.sources]
     if rule == "column":
         return Weights(1 / degree, tuple(1 / d for d in degrees))
     sources = tuple(1 / max(degree, d) for d in degrees)
@@ -48,7 +64,17 @@ def mixing_weights(topology: Topology, step: int, rank: int, size: int, rule: We
 
 
 def mixing_matrix(topology: Topology, size: int, step: int = 0, rule: WeightRule = "metropolis") -> Array:
-    """W (size, size) of one step: x <- W x."""
+    """Build the mixing matrix of one gossip step.
+
+    Args:
+        topology: The communication graph.
+        size: Number of ranks.
+        step: The gossip step, which selects the graph.
+        rule: "metropolis" for doubly stochastic weights, or "column" for push-sum weights.
+
+    Returns:
+        The matrix W (size, size) for which the step computes x <- W x.
+    """
     matrix = np.zeros((size, size))
     for rank in range(size):
         own, sources = mixing_weights(topology, step, rank, size, rule)
@@ -58,16 +84,30 @@ def mixing_matrix(topology: Topology, size: int, step: int = 0, rule: WeightRule
 
 
 def spectral_gap(matrix: Array) -> float:
-    """1 - rho, rho the second largest |eigenvalue| of W (P, P): per step, what ranks disagree on shrinks by rho.
+    """Compute the spectral gap of a mixing matrix. A larger gap means faster consensus.
 
-    For a graph that changes, take the product of the matrices of some steps. A lone rank has gap 1.
+    Args:
+        matrix: A mixing matrix, or the product of several steps' matrices for a time-varying graph.
+
+    Returns:
+        1 minus the second largest absolute eigenvalue, or 1 for a single rank.
     """
     moduli = np.sort(np.abs(np.linalg.eigvals(matrix)))
     return float(1 - moduli[-2]) if moduli.size > 1 else 1.0
 
 
 def check_topology(topology: Topology, size: int, steps: Iterable[int] = (0,), rule: WeightRule = "metropolis") -> None:
-    """Raise ValueError, naming ranks, unless all lists agree and W is stochastic, doubly so for "metropolis"."""
+    """Check that a topology's sends and receives match and that its weights preserve the mean.
+
+    Args:
+        topology: The communication graph.
+        size: Number of ranks.
+        steps: The gossip steps to check.
+        rule: "metropolis" for doubly stochastic weights, or "column" for push-sum weights.
+
+    Raises:
+        ValueError: If the topology is invalid. The message names the ranks involved.
+    """
     for step in steps:
         where = f"{topology} of {size} ranks, step {step}"
         neighbours = [topology(step, rank, size) for rank in range(size)]
@@ -93,19 +133,26 @@ def check_topology(topology: Topology, size: int, steps: Iterable[int] = (0,), r
                     "Use push-sum for a graph that is not balanced."
                 )
         if (matrix < -1e-15).any():
-            raise InvalidValueError(f"{where}, {rule} weights: some are negative")
+            raise InvalidValueError(f"{where}, {rule} weights: the mixing matrix must not have negative entries")
 
 
 def check_agreement(t: Transport, topology: Topology, step: int, tag: int = 0) -> None:
-    """Raise ValueError unless the ranks that will send to this one are those that it expects.
+    """Check that all ranks use the same graph, so that a mismatch does not cause a timeout later.
 
-    All ranks call this at once, before they mix: settings that differ show here, and not as a message that never comes.
+    Args:
+        t: This rank's transport. All ranks must call this function together.
+        topology: This rank's communication graph.
+        step: The gossip step, which selects the graph.
+        tag: Message tag, which must match on all ranks.
+
+    Raises:
+        ValueError: If the ranks that will send to this rank differ from those that it expects.
     """
-    here = topology(step, t.rank, t.size)
-    found = allgatherv(t, np.array(here.targets, np.int64), tag)
-    senders = {rank for rank, targets in enumerate(found) if t.rank in targets}
-    if senders != {*here.sources}:
+    local = topology(step, t.rank, t.size)
+    all_targets = allgatherv(t, np.array(local.targets, np.int64), tag)
+    senders = {rank for rank, targets in enumerate(all_targets) if t.rank in targets}
+    if senders != {*local.sources}:
         raise InvalidValueError(
-            f"rank {t.rank}, step {step}: {topology} expects messages from {sorted(here.sources)}, but "
+            f"rank {t.rank}, step {step}: {topology} expects messages from {sorted(local.sources)}, but "
             f"{sorted(senders)} mean to send. All ranks must have the same topology and seed."
         )

@@ -1,20 +1,20 @@
-"""Schedules of collectives: which rank sends what to which other in which step."""
+"""Collective algorithms, expressed as the sequence of sends and receives of each rank."""
 
 from __future__ import annotations
 
 from sparkdl.comm.schedules.barrier import dissemination_schedule
 from sparkdl.comm.schedules.base import (
     CollectiveSchedule,
-    How,
+    ReceiveMode,
     Recv,
     Rooted,
     ScheduleStep,
     Send,
     cuts,
     group_schedule,
-    pieces,
-    planned,
-    shifted,
+    materialize_steps,
+    offset_steps,
+    split_range,
 )
 from sparkdl.comm.schedules.chain import chain_broadcast, chain_reduce, chain_schedule
 from sparkdl.comm.schedules.halving import FoldedRanks, rabenseifner_schedule, recursive_doubling_schedule
@@ -28,7 +28,7 @@ __all__ = [
     "CollectiveSchedule",
     "FoldedRanks",
     "HierarchicalSchedule",
-    "How",
+    "ReceiveMode",
     "Recv",
     "RingAllgather",
     "RingReduceScatter",
@@ -41,13 +41,13 @@ __all__ = [
     "cuts",
     "dissemination_schedule",
     "group_schedule",
-    "pieces",
-    "planned",
+    "materialize_steps",
+    "offset_steps",
     "rabenseifner_schedule",
     "recursive_doubling_schedule",
     "ring_schedule",
     "segmented_ring_schedule",
-    "shifted",
+    "split_range",
     "star_schedule",
     "tree_broadcast",
     "tree_reduce",

@@ -10,11 +10,12 @@ __all__ = ["dissemination_schedule"]
 
 
 def dissemination_schedule(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
-    """Ends on no rank before it has begun on all: in round k rank r sends to r + 2**k and receives from r - 2**k.
+    """Yield a rank's barrier steps: in round k it sends to rank + 2^k and receives from rank - 2^k.
 
-    Element 0 of the vector is sent and element 1 receives; their values have no meaning.
+    The vector needs two dummy elements, one to send and one to receive into. See `CollectiveSchedule` for the
+    arguments.
     """
-    far = 1
-    while far < size:
-        yield ScheduleStep((Send((rank + far) % size, 0, 1),), (Recv((rank - far) % size, 1, 2),))
-        far <<= 1
+    distance = 1
+    while distance < size:
+        yield ScheduleStep((Send((rank + distance) % size, 0, 1),), (Recv((rank - distance) % size, 1, 2),))
+        distance <<= 1

@@ -1,7 +1,6 @@
-"""The contract of a schedule: a pure function (rank, size, count, segment) -> steps over a vector of `count` elements.
+"""The representation of collective schedules.
 
-Each step says what the rank sends, what it receives, and what becomes of that. `executor` carries schedules out,
-`checker` proves them correct, and `cost` and `simulate` time them: all read the same steps.
+The same steps are run by `executor`, verified by `checker`, and timed by `cost` and the simulator.
 """
 
 from __future__ import annotations
@@ -14,23 +13,23 @@ from typing import Literal, NamedTuple, Protocol
 
 __all__ = [
     "CollectiveSchedule",
-    "How",
+    "ReceiveMode",
     "Recv",
     "Rooted",
     "ScheduleStep",
     "Send",
     "cuts",
     "group_schedule",
-    "pieces",
-    "planned",
-    "shifted",
+    "materialize_steps",
+    "offset_steps",
+    "split_range",
 ]
 
-How = Literal["copy", "reduce", "merge"]
+ReceiveMode = Literal["copy", "reduce", "merge"]
 
 
 class Send(NamedTuple):
-    """Elements [start, stop) of the vector are sent to `peer`."""
+    """An instruction to send elements [start, stop) of the vector to the rank `peer`."""
 
     peer: int
     start: int
@@ -38,24 +37,24 @@ class Send(NamedTuple):
 
 
 class Recv(NamedTuple):
-    """Elements [start, stop) come from `peer`.
+    """An instruction to receive elements [start, stop) of the vector from the rank `peer`.
 
-    copy: they replace the rank's own. reduce: they are reduced into them as they arrive, op(own, incoming). merge: they
-    are kept apart and reduced once the step's sends are complete, op(lower rank's, higher rank's), so that two partners
-    who exchange the same slice both get the same bits.
+    `how` = "copy" overwrites the local elements, and "reduce" applies op(local, incoming) on arrival. "merge" waits for
+    the step's sends and then applies op(lower rank, higher rank), so two ranks that exchange the same slice get bitwise
+    identical results.
     """
 
     peer: int
     start: int
     stop: int
-    how: How = "copy"
+    how: ReceiveMode = "copy"
 
 
 class ScheduleStep(NamedTuple):
-    """What one rank does at the same time: all sends, and the receives in the order given.
+    """The sends and the ordered receives that one rank performs concurrently.
 
-    Elements received by copy or reduce are not sent in the same step; those received by merge may be. Receives overlap
-    one another only where all of them reduce, or all merge: they are reduced one by one.
+    A received slice may overlap a send only with "merge". Receives may overlap each other only if all use "reduce" or
+    all use "merge".
     """
 
     sends: tuple[Send, ...] = ()
@@ -63,14 +62,18 @@ class ScheduleStep(NamedTuple):
 
     @property
     def messages(self) -> list[Send | Recv]:
-        """The sends, then the receives."""
+        """The step's sends, followed by its receives."""
         return [*self.sends, *self.recvs]
 
 
 class CollectiveSchedule(Hashable, Protocol):
-    """The steps of `rank` among `size` ranks; `segment` is the longest piece, in elements, of a pipelined algorithm.
+    """A function that yields one rank's steps. It must be pure and hashable, because results are cached.
 
-    It is hashable, and deterministic: compiled schedules are kept by their arguments.
+    Args:
+        rank: The rank whose steps to yield.
+        size: Number of ranks.
+        count: Number of elements in the vector.
+        segment: Maximum elements per message, for pipelined algorithms.
     """
 
     def __call__(self, rank: int, size: int, count: int, segment: int, /) -> Iterator[ScheduleStep]: ...
@@ -78,20 +81,43 @@ class CollectiveSchedule(Hashable, Protocol):
 
 @lru_cache(maxsize=64)
 def cuts(count: int, size: int) -> tuple[int, ...]:
-    """The size + 1 bounds of `size` chunks of `count` elements that differ by one element at most."""
+    """Split a vector into chunks whose lengths differ by at most one.
+
+    Args:
+        count: Number of elements.
+        size: Number of chunks.
+
+    Returns:
+        The size + 1 chunk boundaries.
+    """
     return tuple(count * i // size for i in range(size + 1))
 
 
-def pieces(start: int, stop: int, segment: int) -> list[tuple[int, int]]:
-    """Returns [start, stop) in the fewest pieces of at most `segment` elements, of nearly equal length."""
+def split_range(start: int, stop: int, segment: int) -> list[tuple[int, int]]:
+    """Split an index range into as few near-equal segments as possible.
+
+    Args:
+        start: First index.
+        stop: One past the last index.
+        segment: Maximum segment length.
+
+    Returns:
+        The (start, stop) pair of each segment.
+    """
     if stop <= start:
         return []
     bounds = cuts(stop - start, -((start - stop) // max(segment, 1)))
     return [(start + a, start + b) for a, b in pairwise(bounds)]
 
 
-def planned(schedule: CollectiveSchedule, rank: int, size: int, count: int, segment: int) -> tuple[ScheduleStep, ...]:
-    """Returns the steps as they are carried out: without messages of no elements, which both sides know of."""
+def materialize_steps(
+    schedule: CollectiveSchedule, rank: int, size: int, count: int, segment: int
+) -> tuple[ScheduleStep, ...]:
+    """Evaluate a schedule for one rank. The other arguments are passed to `schedule`.
+
+    Returns:
+        The rank's steps, without empty messages.
+    """
     steps = []
     for step in schedule(rank, size, count, segment):
         if any(m.start == m.stop for m in step.messages):
@@ -103,8 +129,8 @@ def planned(schedule: CollectiveSchedule, rank: int, size: int, count: int, segm
     return tuple(steps)
 
 
-def shifted(steps: Iterator[ScheduleStep], offset: int) -> Iterator[ScheduleStep]:
-    """The same steps over a vector that begins at element `offset` of the whole."""
+def offset_steps(steps: Iterator[ScheduleStep], offset: int) -> Iterator[ScheduleStep]:
+    """Yield the given schedule steps with `offset` added to every element index."""
     for sends, recvs in steps:
         yield ScheduleStep(
             tuple(Send(peer, a + offset, b + offset) for peer, a, b in sends),
@@ -115,7 +141,15 @@ def shifted(steps: Iterator[ScheduleStep], offset: int) -> Iterator[ScheduleStep
 def group_schedule(
     members: Sequence[int], schedule: CollectiveSchedule, rank: int, count: int, segment: int
 ) -> Iterator[ScheduleStep]:
-    """The steps of `rank`, with its peers' own ranks, where only `members` take part; none for any other rank."""
+    """Yield a rank's steps for a schedule that runs on a subset of the ranks.
+
+    Args:
+        members: The global ranks that take part.
+        schedule: The schedule to run among them.
+        rank: A global rank. A non-member has no steps.
+        count: Number of elements in the vector.
+        segment: Maximum elements per message, for pipelined algorithms.
+    """
     if rank not in members:
         return
     for sends, recvs in schedule(members.index(rank), len(members), count, segment):
@@ -127,12 +161,17 @@ def group_schedule(
 
 @dataclass(frozen=True)
 class Rooted:
-    """A schedule with rank 0 as its root, renumbered so that `root` is."""
+    """A reduce or broadcast schedule with a root other than rank 0.
+
+    Args:
+        schedule: A schedule whose root is rank 0.
+        root: The rank to use as the root instead.
+    """
 
     schedule: CollectiveSchedule
     root: int
 
     def __call__(self, rank: int, size: int, count: int, segment: int, /) -> Iterator[ScheduleStep]:
-        """The steps of `rank`."""
+        """Yield the steps that `rank` executes. See `CollectiveSchedule` for the arguments."""
         members = [(self.root + i) % size for i in range(size)]
         return group_schedule(members, self.schedule, rank, count, segment)

@@ -1,7 +1,7 @@
-"""Butterflies: partners at distances that double; log2 size rounds.
+"""The butterfly allreduce algorithms: recursive doubling and Rabenseifner's algorithm.
 
-Both add up every element in the same order, which depends on the number of ranks alone. So the sum has the same bits
-whichever of them is used, for any length or piece of a vector.
+Both use the same summation order, which depends only on the number of ranks. Their results are therefore bitwise
+identical, however the vector is split into buckets.
 
 Rabenseifner, "Optimization of collective reduction operations" (ICCS 2004); Thakur, Rabenseifner, Gropp, "Optimization
 of collective communication operations in MPICH" (2005), also for the folding of sizes that are no power of two.
@@ -19,16 +19,19 @@ __all__ = ["FoldedRanks", "rabenseifner_schedule", "recursive_doubling_schedule"
 
 @dataclass(frozen=True)
 class FoldedRanks:
-    """An allreduce for powers of two, extended to any size.
+    """Extend a power-of-two allreduce schedule to any number of ranks.
 
-    With 2**k the largest power within size, each even rank below 2 (size - 2**k) first hands its vector to the odd rank
-    after it and gets the result at the end; the 2**k others run the core.
+    With e ranks beyond the largest power of two, each of the first e even ranks hands its vector to the next rank and
+    receives the result at the end.
+
+    Args:
+        core: The schedule that the remaining ranks run.
     """
 
     core: CollectiveSchedule
 
     def __call__(self, rank: int, size: int, count: int, segment: int, /) -> Iterator[ScheduleStep]:
-        """The steps of `rank`."""
+        """Yield the steps that `rank` executes. See `CollectiveSchedule` for the arguments."""
         folded = 2 * (size - (1 << (size.bit_length() - 1)))
         if rank < folded and rank % 2 == 0:
             yield ScheduleStep(sends=(Send(rank + 1, 0, count),))
@@ -50,7 +53,7 @@ def _doubling(rank: int, size: int, count: int, segment: int) -> Iterator[Schedu
 
 
 def _halving(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
-    # Nearest partners first, as in _doubling: so every element is added up in the same order there and here, and the
+    # Start with the nearest partner, as in _doubling. This gives both algorithms the same summation order, and the
     # longest messages go between neighbours, which often share a host.
     bounds = cuts(count, size)
     chunks, at, bit = size, 0, 1  # this rank works on chunks [at, at + chunks)

@@ -1,11 +1,11 @@
-"""Allreduce on two levels: sums within each host, then between hosts; copies within each host."""
+"""Two-level allreduce: reduce within each host, allreduce between hosts, then broadcast within each host."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, cuts, group_schedule, shifted
+from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, cuts, group_schedule, offset_steps
 from sparkdl.comm.schedules.halving import rabenseifner_schedule
 from sparkdl.comm.schedules.ring import RingAllgather, RingReduceScatter
 from sparkdl.comm.schedules.tree import tree_broadcast, tree_reduce
@@ -17,11 +17,16 @@ __all__ = ["HierarchicalSchedule"]
 
 @dataclass(frozen=True)
 class HierarchicalSchedule:
-    """Allreduce over `hosts`, in which each of h hosts, not each rank, sends 2 (h - 1) / h of the vector to others.
+    """A two-level allreduce in which each of h hosts sends only 2 (h - 1) / h of the vector.
 
-    With `leaders` = 1 each host's sum is made on its lowest rank (few rounds: for short vectors). With more, the vector
-    is cut into that many slices, and the i-th is summed on each host's i-th rank: all of them add, and the host sends
-    over several streams. `between` is the allreduce among the leaders of one slice.
+    Args:
+        hosts: The assignment of ranks to hosts.
+        leaders: Ranks per host that each reduce one slice with the other hosts. 1 minimizes latency; more spread the
+            additions and use several connections.
+        between: The allreduce schedule among the leaders of a slice.
+
+    Raises:
+        ValueError: If `leaders` exceeds the size of the smallest host.
     """
 
     hosts: Hosts
@@ -30,15 +35,15 @@ class HierarchicalSchedule:
 
     def __post_init__(self) -> None:
         if not 1 <= self.leaders <= self.hosts.leaders:
-            most = self.hosts.leaders
+            limit = self.hosts.leaders
             raise InvalidValueError(
-                f"leaders must lie between 1 and {most}, the ranks of the smallest host; got {self.leaders}"
+                f"leaders must be between 1 and {limit}, the number of ranks on the smallest host; got {self.leaders}"
             )
 
     def __call__(self, rank: int, size: int, count: int, segment: int, /) -> Iterator[ScheduleStep]:
-        """The steps of `rank`."""
+        """Yield the steps that `rank` executes. See `CollectiveSchedule` for the arguments."""
         if size != len(self.hosts.groups):
-            raise InvalidValueError(f"the hosts of {len(self.hosts.groups)} ranks were given; the group has {size}")
+            raise InvalidValueError(f"hosts must describe all {size} ranks; got {len(self.hosts.groups)}")
         host = self.hosts.host_of(rank)
         bounds = cuts(count, self.leaders)
         gather: CollectiveSchedule = tree_reduce
@@ -47,9 +52,9 @@ class HierarchicalSchedule:
             uneven = bounds + (count,) * (len(host) - self.leaders)  # ranks beyond the leaders own an empty chunk
             gather, spread = RingReduceScatter(uneven), RingAllgather(uneven)
         yield from group_schedule(host, gather, rank, count, segment)
-        place = host.index(rank)
-        if place < self.leaders:
-            peers = [ranks[place] for ranks in self.hosts.members]
-            own = bounds[place + 1] - bounds[place]
-            yield from shifted(group_schedule(peers, self.between, rank, own, segment), bounds[place])
+        local_rank = host.index(rank)
+        if local_rank < self.leaders:
+            peers = [ranks[local_rank] for ranks in self.hosts.members]
+            own = bounds[local_rank + 1] - bounds[local_rank]
+            yield from offset_steps(group_schedule(peers, self.between, rank, own, segment), bounds[local_rank])
         yield from group_schedule(host, spread, rank, count, segment)

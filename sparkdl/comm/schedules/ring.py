@@ -1,4 +1,4 @@
-"""Rings: every rank communicates with its two neighbours only, and all links carry the same load all the time.
+"""Ring collectives, in which each rank talks to its two neighbors and all links carry the same load.
 
 Patarasuk, Yuan, "Bandwidth optimal all-reduce algorithms for clusters of workstations" (2009).
 """
@@ -9,19 +9,23 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import pairwise
 
-from sparkdl.comm.schedules.base import How, Recv, ScheduleStep, Send, cuts
+from sparkdl.comm.schedules.base import ReceiveMode, Recv, ScheduleStep, Send, cuts
 
 __all__ = ["RingAllgather", "RingReduceScatter", "ring_schedule", "segmented_ring_schedule"]
 
 
 @dataclass(frozen=True)
 class RingReduceScatter:
-    """Leaves chunk r of the sum on rank r; overwrites the rest. bounds (size + 1): of the chunks; None: equal ones."""
+    """A ring reduce-scatter, which leaves chunk r of the result on rank r and overwrites the rest.
+
+    Args:
+        bounds: The size + 1 chunk boundaries. Defaults to equal chunks.
+    """
 
     bounds: tuple[int, ...] | None = None
 
     def __call__(self, rank: int, size: int, count: int, segment: int, /) -> Iterator[ScheduleStep]:
-        """The steps of `rank`."""
+        """Yield the steps that `rank` executes. See `CollectiveSchedule` for the arguments."""
         bounds = self.bounds or cuts(count, size)
         right, left = (rank + 1) % size, (rank - 1) % size
         # Chunk r - 1 - s leaves right while r - 2 - s arrives from left, so they never alias.
@@ -33,12 +37,16 @@ class RingReduceScatter:
 
 @dataclass(frozen=True)
 class RingAllgather:
-    """Copies chunk r of rank r to all. bounds (size + 1): of the chunks; None: equal ones."""
+    """A ring allgather, which copies chunk r from rank r to all ranks.
+
+    Args:
+        bounds: The size + 1 chunk boundaries. Defaults to equal chunks.
+    """
 
     bounds: tuple[int, ...] | None = None
 
     def __call__(self, rank: int, size: int, count: int, segment: int, /) -> Iterator[ScheduleStep]:
-        """The steps of `rank`."""
+        """Yield the steps that `rank` executes. See `CollectiveSchedule` for the arguments."""
         bounds = self.bounds or cuts(count, size)
         right, left = (rank + 1) % size, (rank - 1) % size
         for s in range(size - 1):
@@ -49,16 +57,19 @@ class RingAllgather:
 
 
 def ring_schedule(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
-    """Allreduce: reduce-scatter, then allgather; each rank sends 2 (size - 1) / size of the vector."""
+    """Yield a rank's steps for a ring allreduce, which sends 2 (size - 1) / size of the vector per rank.
+
+    See `CollectiveSchedule` for the arguments.
+    """
     yield from RingReduceScatter()(rank, size, count, segment)
     yield from RingAllgather()(rank, size, count, segment)
 
 
 def segmented_ring_schedule(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
-    """Allreduce: the ring with every chunk cut into two or more segments, so that a rank sends one while others arrive.
+    """Yield a rank's steps for a ring allreduce that overlaps sending and receiving.
 
-    Segment i of a chunk may be sent once it has been received, which was one chunk, and so two segments or more,
-    earlier. All chunks have the same number of segments, which keeps neighbours in step.
+    Every chunk is split into the same number of segments, at least two, so a segment arrives at least two steps before
+    it is forwarded. See `CollectiveSchedule` for the arguments.
     """
     bounds = cuts(count, size)
     parts = max(2, -(-count // (size * max(segment, 1))))
@@ -68,5 +79,5 @@ def segmented_ring_schedule(rank: int, size: int, count: int, segment: int) -> I
         rows = (cuts(bounds[c + 1] - bounds[c], parts) for c in (out, into))
         for (a, b), (c, d) in zip(*map(pairwise, rows), strict=True):
             send = Send(right, bounds[out] + a, bounds[out] + b)
-            how: How = "reduce" if s < size - 1 else "copy"
+            how: ReceiveMode = "reduce" if s < size - 1 else "copy"
             yield ScheduleStep((send,), (Recv(left, bounds[into] + c, bounds[into] + d, how),))

@@ -10,7 +10,10 @@ __all__ = ["star_schedule"]
 
 
 def star_schedule(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
-    """Allreduce through rank 0, in 2 (size - 1) messages; what a driver or a parameter server does."""
+    """Yield a rank's steps for an allreduce through rank 0, which takes 2 (size - 1) messages.
+
+    See `CollectiveSchedule` for the arguments.
+    """
     if rank == 0:
         yield ScheduleStep(recvs=tuple(Recv(peer, 0, count, "reduce") for peer in range(1, size)))
         yield ScheduleStep(sends=tuple(Send(peer, 0, count) for peer in range(1, size)))

@@ -1,4 +1,4 @@
-"""Binomial trees: ceil(log2 size) rounds, in each of which the set of ranks that are done doubles or halves."""
+"""Binomial tree collectives, which take ceil(log2 size) rounds in each direction."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ __all__ = ["tree_broadcast", "tree_reduce", "tree_schedule"]
 
 
 def tree_reduce(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
-    """Sums on rank 0. In round k the ranks that are odd multiples of 2**k send to rank - 2**k and are done."""
+    """Yield a rank's steps for a binomial tree reduce onto rank 0.
+
+    In round k, ranks that are odd multiples of 2^k send to rank - 2^k. See `CollectiveSchedule` for the arguments.
+    """
     bit = 1
     while bit < size:
         if rank & bit:
@@ -22,8 +25,11 @@ def tree_reduce(rank: int, size: int, count: int, segment: int) -> Iterator[Sche
 
 
 def tree_broadcast(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
-    """Copies rank 0's vector to all, by the rounds of `tree_reduce` in reverse."""
-    # A rank receives from the one without its lowest set bit, then sends to those with one more of the bits below.
+    """Yield a rank's steps for a binomial tree broadcast from rank 0.
+
+    See `CollectiveSchedule` for the arguments.
+    """
+    # Clearing a rank's lowest set bit gives its parent. Setting one of the lower bits gives a child.
     lowest = rank & -rank if rank else 1 << (size - 1).bit_length()
     if rank:
         yield ScheduleStep(recvs=(Recv(rank - lowest, 0, count),))
@@ -35,6 +41,9 @@ def tree_broadcast(rank: int, size: int, count: int, segment: int) -> Iterator[S
 
 
 def tree_schedule(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
-    """Allreduce: sums up a binomial tree, copies down the same."""
+    """Yield a rank's steps for a tree allreduce: a reduce onto rank 0, then a broadcast.
+
+    See `CollectiveSchedule` for the arguments.
+    """
     yield from tree_reduce(rank, size, count, segment)
     yield from tree_broadcast(rank, size, count, segment)

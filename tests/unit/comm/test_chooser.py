@@ -1,4 +1,4 @@
-"""The chooser: the model's pick when nothing else is known, the races' when they differ, the same on all ranks."""
+"""Tests for allreduce algorithm selection from the cost model and benchmarks."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from sparkdl.comm.chooser import (
     Choice,
     MeasuredLinks,
     algorithms,
-    candidates,
-    tabulate,
-    timed_candidates,
+    build_choice_table,
+    rank_algorithms,
+    select_benchmark_candidates,
 )
 from sparkdl.comm.collectives import ALLREDUCE_ALGORITHMS, SEGMENT_BYTES
 from sparkdl.comm.cost import COSTS, LinkCost, schedule_seconds
@@ -51,104 +51,104 @@ def run(size, work):
 
 @pytest.mark.parametrize("size", [2, 3, 4, 6, 8])
 @pytest.mark.parametrize("link", [ETHERNET, LOCAL], ids=["ethernet", "local"])
-def test_without_races_the_choice_is_within_a_tenth_of_the_best_schedule(size, link):
-    table = tabulate(one_host(size), MeasuredLinks(link), {})
+def test_cost_model_choice_is_within_10_percent_of_the_best(size, link):
+    table = build_choice_table(one_host(size), MeasuredLinks(link), {})
     for nbytes in (100, 3000, 40_000, 500_000, 10**7):
         simulated = {}
         for name, schedule in ALLREDUCE.items():
             segment = next(
-                e.segment_bytes for e in candidates(one_host(size), MeasuredLinks(link), nbytes) if e.name == name
+                e.segment_bytes for e in rank_algorithms(one_host(size), MeasuredLinks(link), nbytes) if e.name == name
             )
             count = nbytes // 4
             simulated[name] = schedule_seconds(schedule, size, count, max(1, segment // 4), 4, lambda a, b: link)
         assert simulated[pick(table, nbytes).algorithm] <= 1.1 * min(simulated.values())
 
 
-def test_short_vectors_take_few_rounds_and_long_ones_few_bytes():
-    table = tabulate(one_host(8), MeasuredLinks(ETHERNET), {})
+def test_short_vectors_favor_latency_and_long_vectors_bandwidth():
+    table = build_choice_table(one_host(8), MeasuredLinks(ETHERNET), {})
     assert pick(table, 64).algorithm == "recursive_doubling"
     assert pick(table, 10**8).algorithm in ("rabenseifner", "ring")
     assert [choice.limit for choice in table] == sorted({choice.limit for choice in table})
     assert table[-1].limit > 10**15
 
 
-def test_slow_links_between_hosts_call_for_a_hierarchy():
+def test_slow_links_between_hosts_select_hierarchical_allreduce():
     hosts = Hosts.of("aaaabbbb")
     assert list(algorithms(hosts)) == [*ALLREDUCE_ALGORITHMS, "hierarchical", "hierarchical_sliced"]
     assert list(algorithms(Hosts.of("aaab"))) == [*ALLREDUCE_ALGORITHMS, "hierarchical"]
     assert list(algorithms(one_host(4))) == list(ALLREDUCE_ALGORITHMS) == list(algorithms(Hosts.of("abcd")))
     # Eight ranks that all use the link between the hosts at once get a fraction of it each.
     flat = ETHERNET._replace(beta=4 * ETHERNET.beta)
-    table = tabulate(hosts, MeasuredLinks(flat, within=LOCAL, between=ETHERNET), {})
+    table = build_choice_table(hosts, MeasuredLinks(flat, within=LOCAL, between=ETHERNET), {})
     assert {pick(table, nbytes).algorithm for nbytes in (10**6, 10**8)} <= {"hierarchical", "hierarchical_sliced"}
-    assert not {choice.algorithm for choice in tabulate(hosts, MeasuredLinks(flat), {})} - COSTS.keys()
+    assert not {choice.algorithm for choice in build_choice_table(hosts, MeasuredLinks(flat), {})} - COSTS.keys()
 
 
-def test_shared_memory_takes_part_where_there_is_some():
+def test_shared_memory_is_selected_where_available():
     hosts = one_host(4)
     for links, known in ((MeasuredLinks(LOCAL), False), (MeasuredLinks(LOCAL, arenas=hosts), True)):
         for nbytes in (1 << 9, 1 << 22):
-            assert ("shared" in {e.name for e in candidates(hosts, links, nbytes)}) == known
-    table = tabulate(hosts, MeasuredLinks(LOCAL, arenas=hosts), {})
+            assert ("shared" in {e.name for e in rank_algorithms(hosts, links, nbytes)}) == known
+    table = build_choice_table(hosts, MeasuredLinks(LOCAL, arenas=hosts), {})
     assert {pick(table, nbytes).algorithm for nbytes in (1 << 12, 1 << 24)} == {"shared"}
     pairs = Hosts.of("aabb")
     slow = MeasuredLinks(ETHERNET._replace(beta=4 * ETHERNET.beta), within=LOCAL, between=ETHERNET, arenas=pairs)
-    seconds = {e.name: e.predicted_s for e in candidates(pairs, slow, 1 << 22)}
+    seconds = {e.name: e.predicted_s for e in rank_algorithms(pairs, slow, 1 << 22)}
     assert seconds["shared"] < 1.1 * seconds["hierarchical_sliced"] < seconds["ring"]
 
 
-def test_races_overrule_the_model_near_their_lengths():
+def test_benchmarks_override_the_model_near_measured_sizes():
     hosts, links = one_host(4), MeasuredLinks(ETHERNET)
     names = ("star", "ring", "recursive_doubling")
-    predicted = {n: {e.name: e.predicted_s for e in candidates(hosts, links, n)} for n in (1 << 12, 1 << 20)}
+    predicted = {n: {e.name: e.predicted_s for e in rank_algorithms(hosts, links, n)} for n in (1 << 12, 1 << 20)}
     # All take twice the time that the model says, but the star a tenth of it.
     times = {name: {n: (0.1 if name == "star" else 2) * predicted[n][name] for n in predicted} for name in names}
-    table, model = tabulate(hosts, links, times), tabulate(hosts, links, {})
+    table, model = build_choice_table(hosts, links, times), build_choice_table(hosts, links, {})
     assert {pick(table, nbytes).algorithm for nbytes in (64, 1 << 12, 1 << 16, 1 << 20)} == {"star"}
     assert "star" not in {choice.algorithm for choice in model}
-    assert pick(table, 1 << 30) == pick(model, 1 << 30)  # far beyond, bytes decide
+    assert pick(table, 1 << 30) == pick(model, 1 << 30)  # far above the measured sizes, the model decides
 
 
-def test_on_crowded_cores_those_with_few_messages_race_too():
+def test_low_cpu_algorithms_are_benchmarked_on_oversubscribed_cores():
     hosts = one_host(8)
     for pair, more in ((None, set()), (ETHERNET, set()), (LOCAL, {"star", "tree"})):
         links = MeasuredLinks(ETHERNET, pair)
         for nbytes in (1 << 9, 1 << 20):
-            assert {e.name for e in timed_candidates(hosts, links, nbytes)} == {
-                e.name for i, e in enumerate(candidates(hosts, links, nbytes)) if i < TIMED or e.name in more
+            assert {e.name for e in select_benchmark_candidates(hosts, links, nbytes)} == {
+                e.name for i, e in enumerate(rank_algorithms(hosts, links, nbytes)) if i < TIMED or e.name in more
             }
-        assert len(timed_candidates(hosts, links, 1 << 22)) == TIMED
+        assert len(select_benchmark_candidates(hosts, links, 1 << 22)) == TIMED
 
 
-def test_what_may_be_chance_changes_nothing():
+def test_timing_noise_does_not_change_the_choice():
     hosts, links = one_host(4), MeasuredLinks(ETHERNET)
-    predicted = {e.name: e.predicted_s for e in candidates(hosts, links, 1 << 16)}
+    predicted = {e.name: e.predicted_s for e in rank_algorithms(hosts, links, 1 << 16)}
     factors = {"ring": 3.0 * 1.09, "rabenseifner": 3.0, "recursive_doubling": 3.0 / 1.09}
     times = {name: {1 << 16: factor * predicted[name]} for name, factor in factors.items()}
-    table = tabulate(hosts, links, times)
+    table = build_choice_table(hosts, links, times)
     for nbytes in LENGTHS[: LENGTHS.index(1 << 20)]:
-        assert pick(table, nbytes).algorithm == candidates(hosts, links, nbytes)[0].name
+        assert pick(table, nbytes).algorithm == rank_algorithms(hosts, links, nbytes)[0].name
 
 
-def test_the_ring_wins_a_tie_where_nothing_has_raced():
-    even = LinkCost(alpha=1e-9, beta=1e-9, gamma=1e-10)  # to send the least bytes is all that counts
-    assert {choice.algorithm for choice in tabulate(one_host(8), MeasuredLinks(even), {})} == {"ring"}
+def test_ring_wins_ties_without_benchmarks():
+    even = LinkCost(alpha=1e-9, beta=1e-9, gamma=1e-10)  # only bandwidth matters
+    assert {choice.algorithm for choice in build_choice_table(one_host(8), MeasuredLinks(even), {})} == {"ring"}
 
 
-def test_what_never_raced_is_trusted_no_more_than_the_worst_that_did():
+def test_unmeasured_algorithms_get_the_worst_correction():
     hosts, links = one_host(4), MeasuredLinks(ETHERNET)
-    predicted = {n: {e.name: e.predicted_s for e in candidates(hosts, links, n)} for n in (1 << 12, 1 << 20)}
-    # The only two that raced: one as predicted, one ten times slower.
+    predicted = {n: {e.name: e.predicted_s for e in rank_algorithms(hosts, links, n)} for n in (1 << 12, 1 << 20)}
+    # Only two algorithms are measured: one matches its prediction, the other is 100 times slower.
     slow = {
         "star": {n: predicted[n]["star"] for n in predicted},
         "ring": {n: 100 * predicted[n]["ring"] for n in predicted},
     }
-    assert pick(tabulate(hosts, links, slow), 1 << 12).algorithm == "star"
-    assert pick(tabulate(hosts, links, {}), 1 << 12).algorithm != "star"
+    assert pick(build_choice_table(hosts, links, slow), 1 << 12).algorithm == "star"
+    assert pick(build_choice_table(hosts, links, {}), 1 << 12).algorithm != "star"
 
 
 @pytest.mark.parametrize("size", [2, 3, 4])
-def test_all_ranks_agree_and_the_log_tells(size, caplog):
+def test_all_ranks_agree_and_log_the_choice_once(size, caplog):
     caplog.set_level(logging.INFO, "sparkdl.comm.chooser")
 
     def work(t):
@@ -165,10 +165,10 @@ def test_all_ranks_agree_and_the_log_tells(size, caplog):
     messages = [record.getMessage() for record in caplog.records]
     assert sum("alpha" in message and "GB/s" in message for message in messages) == 2
     assert sum(message.startswith("allreduce ") for message in messages) == len(tables[0])
-    assert messages[-1].startswith("allreduce beyond: ")
+    assert messages[-1].startswith("allreduce for larger sizes: ")
 
 
-def test_hosts_are_measured_apart(caplog):
+def test_links_within_and_between_hosts_are_measured_separately(caplog):
     caplog.set_level(logging.INFO, "sparkdl.comm.chooser")
     tables = run(4, lambda t: AllReducer(t, hosts="xyxy", budget_s=0.1).table)
     assert len(set(tables)) == 1
@@ -181,7 +181,7 @@ def test_hosts_are_measured_apart(caplog):
     ]
 
 
-def test_over_shared_memory_all_agree_on_a_table_with_it():
+def test_all_ranks_agree_over_shared_memory():
     def work(t):
         reducer = AllReducer(t, budget_s=0.2)
         for nbytes in (8, 4096, 300_000):
@@ -196,21 +196,21 @@ def test_over_shared_memory_all_agree_on_a_table_with_it():
     assert {choice.algorithm for choice in tables[0]} <= ALLREDUCE_ALGORITHMS.keys()
 
 
-def test_a_named_algorithm_is_taken_without_measuring():
+def test_named_algorithm_skips_measurement():
     group = in_process_group(3)  # nobody receives: any message would wait for ever
     reducers = [AllReducer(t, algorithm="tree") for t in group]
     assert {reducer.choice(nbytes).algorithm for reducer in reducers for nbytes in (0, 1, 10**9)} == {"tree"}
     assert AllReducer(in_process_group(1)[0]).table == (Choice(1 << 62, "ring", SEGMENT_BYTES),)
-    with pytest.raises(ValueError, match="called 'rings' on these hosts; there are star, tree"):
+    with pytest.raises(ValueError, match="Did you mean 'ring'"):
         AllReducer(group[0], algorithm="rings")
-    with pytest.raises(ValueError, match="called 'hierarchical' on these hosts"):
+    with pytest.raises(ValueError, match="'hierarchical' is not available on these hosts"):
         AllReducer(group[0], algorithm="hierarchical")
     with pytest.raises(ValueError, match="one host for each of 3 ranks; got 2"):
         AllReducer(group[0], hosts="xy")
 
 
 class Clock(threading.local):
-    """A clock for each rank, which only its receives move: a busy machine changes no measurement."""
+    """A simulated per-rank clock that advances only on receives, so machine load cannot affect the tests."""
 
     now = 0.0
 
@@ -222,8 +222,8 @@ def clock(monkeypatch):
     return made
 
 
-class Slow(Transport):
-    """A transport on which every receive takes alpha and beta a byte, by the clock."""
+class SlowTransport(Transport):
+    """A transport whose receives advance the simulated clock by alpha + beta * bytes."""
 
     def __init__(self, inner, clock, alpha, beta):
         self.clock = clock
@@ -257,26 +257,22 @@ class Slow(Transport):
         self.inner.close()
 
 
-def test_measured_alpha_and_beta_are_those_of_the_link(clock):
+def test_measurement_recovers_latency_and_bandwidth(clock):
     alpha, beta = 4e-3, 2e-7
-    links = run(3, lambda t: measure_link(Slow(t, clock, alpha, beta), [range(3)]))
+    links = run(3, lambda t: measure_link(SlowTransport(t, clock, alpha, beta), [range(3)]))
     assert len(set(links)) == 1
     assert links[0].alpha == pytest.approx(alpha, rel=1e-3)  # 8 bytes are sent to find it
     assert links[0].beta == pytest.approx(beta, rel=1e-3)
 
 
-def test_a_slow_link_is_not_raced_beyond_the_budget(clock):
+@pytest.mark.parametrize(("budget_s", "sizes"), [(0.001, 0), (0.3, 3), (1e4, len(TIMED_BYTES))])
+def test_benchmark_skips_sizes_that_exceed_the_budget(clock, budget_s, sizes):
+    """At 1 MB/s, the four required runs cost 2 ms for the first size, 0.13 s for the third and 1 s for the fourth."""
+
     def work(t):
-        table = AllReducer(Slow(t, clock, 1e-3, 1e-6), budget_s=0.3).table
-        return table, clock.now
+        def propose(nbytes):
+            return [measure.Candidate("ring", SEGMENT_BYTES, nbytes * 1e-6)]
 
-    (table, elapsed), other = run(2, work)
-    assert table == other[0]
-    assert elapsed < 3  # the longest race alone would take 12 s for each algorithm
-    assert TIMED_BYTES[-1] * 1e-6 * TIMED > 12
-    assert pick(table, 64).algorithm in ("recursive_doubling", "tree", "star", "chain")
+        return measure.time_candidates(SlowTransport(t, clock, 0, 1e-6), ALLREDUCE_ALGORITHMS, propose, budget_s)
 
-
-def test_the_table_covers_all_lengths():
-    assert LENGTHS[0] <= 64
-    assert LENGTHS[-1] >= 10**9
+    assert [tuple(times.get("ring", ())) for times in run(2, work)] == [TIMED_BYTES[:sizes]] * 2

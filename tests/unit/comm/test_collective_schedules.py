@@ -1,4 +1,4 @@
-"""Schedules proved by the checker, the checker by schedules that are wrong, and the compiler by its waits."""
+"""Tests for collective schedules, their symbolic checker and their compiler."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from sparkdl.comm.checker import (
     check_reduce_scatter,
     run_symbolically,
 )
-from sparkdl.comm.executor import MAX_UNDERWAY, OpCode, compiled
+from sparkdl.comm.executor import MAX_IN_FLIGHT, OpCode, compile_schedule
 from sparkdl.comm.schedules import (
     ALLREDUCE,
     HierarchicalSchedule,
@@ -32,10 +32,10 @@ from sparkdl.comm.schedules import (
     cuts,
     dissemination_schedule,
     group_schedule,
-    pieces,
-    planned,
+    materialize_steps,
     rabenseifner_schedule,
     ring_schedule,
+    split_range,
     tree_broadcast,
     tree_reduce,
 )
@@ -45,7 +45,7 @@ by_name = pytest.mark.parametrize("name", ALLREDUCE)
 
 
 def bytes_sent(schedule, rank, size, count, segment=1):
-    return sum(s.stop - s.start for step in planned(schedule, rank, size, count, segment) for s in step.sends)
+    return sum(s.stop - s.start for step in materialize_steps(schedule, rank, size, count, segment) for s in step.sends)
 
 
 # ---- what the schedules do
@@ -53,14 +53,14 @@ def bytes_sent(schedule, rank, size, count, segment=1):
 
 @pytest.mark.long
 @by_name
-def test_allreduce_for_all_sizes_up_to_64(name):
+def test_allreduce_is_correct_for_up_to_64_ranks(name):
     for size in range(1, 65):
         check_allreduce(ALLREDUCE[name], size, size + 1, 1 + size // 8)
 
 
 @by_name
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5, 6, 7, 8, 9, 13, 16])
-def test_allreduce_for_all_kinds_of_lengths(name, size):
+def test_allreduce_is_correct_for_edge_case_lengths(name, size):
     for count in {0, 1, size - 1, size, size + 1, 64, 1000, 10**8}:
         for segment in (7, 300) if count <= 1000 else (1 << 22,):
             check_allreduce(ALLREDUCE[name], size, count, segment)
@@ -81,7 +81,7 @@ def test_rooted_and_scattered_collectives_for_all_sizes(size):
 
 
 @pytest.mark.parametrize("size", range(1, 33))
-def test_hierarchical_on_any_spread_of_ranks_over_hosts(size):
+def test_hierarchical_allreduce_is_correct_for_any_host_layout(size):
     rng = random.Random(size)
     for count_hosts in {1, 2, 3, size}:
         hosts = Hosts.of([rng.randrange(count_hosts) for _ in range(size)])
@@ -91,18 +91,18 @@ def test_hierarchical_on_any_spread_of_ranks_over_hosts(size):
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5, 8, 13, 64])
-def test_nobody_leaves_the_barrier_before_all_have_come(size):
+def test_barrier_depends_on_every_rank(size):
     run_symbolically(dissemination_schedule, size, 2, 1)
-    # What has reached a rank, through however many hands, when its last step is over.
+    # Track which ranks each rank has heard from, directly or indirectly.
     known = [{rank} for rank in range(size)]
-    plans = [planned(dissemination_schedule, rank, size, 2, 1) for rank in range(size)]
+    plans = [materialize_steps(dissemination_schedule, rank, size, 2, 1) for rank in range(size)]
     for steps in zip(*plans, strict=True):
         known = [known[rank] | known[step.recvs[0].peer] for rank, step in enumerate(steps)]
     assert known == [set(range(size))] * size
 
 
 @pytest.mark.parametrize("size", [2, 3, 5, 8])
-def test_bytes_on_the_wire(size):
+def test_bytes_sent_match_the_formulas(size):
     count = 840 * size
     for rank in range(size):
         assert bytes_sent(ring_schedule, rank, size, count) == 2 * (size - 1) * count // size
@@ -124,14 +124,14 @@ def test_hierarchical_crosses_between_hosts_once_per_host(leaders):
         crossing = [
             s.stop - s.start
             for rank in host
-            for step in planned(schedule, rank, 12, count, 1)
+            for step in materialize_steps(schedule, rank, 12, count, 1)
             for s in step.sends
             if s.peer not in host
         ]
         assert sum(crossing) == 2 * 3 * count // 4
 
 
-def test_hosts():
+def test_hosts_groups_ranks_by_name():
     hosts = Hosts.of(["x", "y", "x", "x", "y"])
     assert hosts.members == ((0, 2, 3), (1, 4))
     assert (hosts.leaders, hosts.nested, hosts.host_of(4)) == (2, True, (1, 4))
@@ -140,23 +140,23 @@ def test_hosts():
     assert not Hosts.of("xyz").nested
     with pytest.raises(ValueError, match=r"between 1 and 2, .* got 3"):
         HierarchicalSchedule(hosts, 3)
-    with pytest.raises(ValueError, match="hosts of 5 ranks were given; the group has 4"):
+    with pytest.raises(ValueError, match="must describe all 4 ranks; got 5"):
         list(HierarchicalSchedule(hosts)(0, 4, 10, 1))
 
 
 @pytest.mark.parametrize("count", [0, 1, 5, 12, 1025])
 @pytest.mark.parametrize("size", [1, 3, 4, 7])
-def test_cuts_and_pieces_cover_everything_evenly(count, size):
+def test_chunks_and_segments_cover_the_vector_evenly(count, size):
     chunks = [b - a for a, b in pairwise(cuts(count, size))]
     assert sum(chunks) == count
     assert max(chunks) - min(chunks) <= 1
-    parts = pieces(10, 10 + count, size)
+    parts = split_range(10, 10 + count, size)
     assert [a for a, _ in parts] + [10 + count] == [10] + [b for _, b in parts]
     assert len(parts) == -(-count // size)
     assert all(0 < b - a <= size for a, b in parts)
 
 
-# ---- what the checker refuses
+# ---- invalid schedules
 
 
 def both(first: tuple[ScheduleStep, ...], second: tuple[ScheduleStep, ...]):
@@ -176,27 +176,27 @@ WRONG = {
         (ScheduleStep((Send(1, 0, 3),), (Recv(1, 2, 4, "reduce"),)),),
         (ScheduleStep((Send(0, 2, 4),), (Recv(0, 0, 3, "merge"),)),),
     ),
-    "rank 0, step 0: .*0, 4. of 4 elements, with rank 0 of 2": both((ScheduleStep((Send(0, 0, 4),)),), ()),
-    "rank 0, step 0: .*1, 5. of 4 elements": both((ScheduleStep((Send(1, 1, 5),)),), ()),
-    "rank 1, step 1: added twice, of 11 and 1": both(
+    "rank 0, step 0: Send.peer=0.* another rank below 2": both((ScheduleStep((Send(0, 0, 4),)),), ()),
+    "rank 0, step 0: .*stop=5.* range of 4 elements": both((ScheduleStep((Send(1, 1, 5),)),), ()),
+    "rank 1, step 1: rank mask 1 is added twice": both(
         (ScheduleStep((Send(1, 0, 4),)), ScheduleStep((Send(1, 0, 4),))),
         (ScheduleStep(recvs=(Recv(0, 0, 4, "reduce"),)),) * 2,
     ),
     # Nothing is sent at all; only one side gets the sum.
-    "elements .0, 4. end as": both((), ()),
-    "elements .0, 4. end as .*ranks=1,": both(
+    "elements .0, 4. must .* end as": both((), ()),
+    "elements .0, 4. must .* end as .*ranks=1,": both(
         (ScheduleStep((Send(1, 0, 4),)),), (ScheduleStep(recvs=(Recv(0, 0, 4, "reduce"),)),)
     ),
 }
 
 
 @pytest.mark.parametrize("message", WRONG)
-def test_the_checker_refuses(message):
+def test_checker_rejects_invalid_schedules(message):
     with pytest.raises(ScheduleError, match=message):
         check_allreduce(WRONG[message], 2, 4, 1)
 
 
-def test_the_checker_refuses_two_orders_of_adding():
+def test_checker_detects_different_summation_orders():
     def three(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
         # Rank 1 sums 1 + (2) then 0; rank 0 sums 0 + 1 then 2: the same ranks, another form.
         def hop(source: int, target: int, how: str) -> Iterator[ScheduleStep]:
@@ -216,7 +216,7 @@ def test_the_checker_refuses_two_orders_of_adding():
         check_allreduce(three, 3, 1, 1)
 
 
-def test_partners_who_merge_an_exchange_agree_on_the_form_and_those_who_reduce_a_copy_do_not():
+def test_merge_gives_partners_the_same_operand_order_unlike_reduce():
     exchange = both(
         (ScheduleStep((Send(1, 0, 1),), (Recv(1, 0, 1, "merge"),)),),
         (ScheduleStep((Send(0, 0, 1),), (Recv(0, 0, 1, "merge"),)),),
@@ -231,11 +231,11 @@ def test_partners_who_merge_an_exchange_agree_on_the_form_and_those_who_reduce_a
     assert mine[1].form != theirs[1].form
 
 
-def test_the_checker_refuses_other_results():
+def test_checker_rejects_wrong_results():
     nothing = both((), ())
-    with pytest.raises(ScheduleError, match="with the contributions 10 of 2 ranks"):
+    with pytest.raises(ScheduleError, match="need all 2 contributions; got the rank mask 10"):
         check_reduce(nothing, 2, 4, 1, root=1)
-    with pytest.raises(ScheduleError, match="with the contributions 1 of 2 ranks"):
+    with pytest.raises(ScheduleError, match="need all 2 contributions; got the rank mask 1"):
         check_reduce_scatter(nothing, 2, 4, 1)
     with pytest.raises(ScheduleError, match="should be rank 0's"):
         check_broadcast(nothing, 2, 4, 1)
@@ -243,8 +243,8 @@ def test_the_checker_refuses_other_results():
         check_allgather(nothing, 2, 4, 1, (0, 3, 4))
 
 
-def test_receives_in_an_order_that_cannot_come_true_are_refused():
-    # Rank 0 insists on rank 1 first, which insists on rank 2, which cannot go on before rank 0 has taken its message.
+def test_checker_detects_cyclic_waits():
+    # Rank 0 waits for rank 1, which waits for rank 2, which is blocked sending to rank 0.
     def knot(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
         if rank == 0:
             yield ScheduleStep(recvs=(Recv(1, 0, 1), Recv(2, 1, 2)))
@@ -264,9 +264,9 @@ def test_receives_in_an_order_that_cannot_come_true_are_refused():
 
 @by_name
 @pytest.mark.parametrize("size", [2, 3, 6, 8])
-def test_no_slice_is_written_while_its_send_is_under_way_and_every_send_is_waited_for_once(name, size):
+def test_sends_are_awaited_once_and_before_their_data_is_overwritten(name, size):
     for rank in range(size):
-        program = compiled(ALLREDUCE[name], rank, size, 500, 20)
+        program = compile_schedule(ALLREDUCE[name], rank, size, 500, 20)
         underway, sends = {}, 0
         for act, _, start, stop, extra in program.instructions:
             if act is OpCode.SEND:
@@ -278,20 +278,20 @@ def test_no_slice_is_written_while_its_send_is_under_way_and_every_send_is_waite
                 assert extra + stop - start <= program.scratch
             else:
                 assert not any(a < stop and start < b for a, b in underway.values())
-            assert len(underway) <= MAX_UNDERWAY + size
+            assert len(underway) <= MAX_IN_FLIGHT + size
         assert not underway
 
 
 def test_the_ring_waits_only_where_it_must():
-    program = compiled(ring_schedule, 0, 4, 400, 1)
+    program = compile_schedule(ring_schedule, 0, 4, 400, 1)
     acts = [i.act.value for i in program.instructions]
     # Six turns; the reduce-scatter's sends are finished when the allgather overwrites their chunks, or at the end.
     assert acts[:6] == ["send", "reduce"] * 3
     assert acts.count("wait") == 6
-    assert compiled(ring_schedule, 0, 4, 400, 1) is program
+    assert compile_schedule(ring_schedule, 0, 4, 400, 1) is program
 
 
-def test_among_numbers_peers_as_in_the_whole():
+def test_group_schedule_uses_global_ranks():
     steps = list(group_schedule([5, 2, 9], ring_schedule, 2, 30, 1))
     assert {s.peer for step in steps for s in step.sends} == {9}
     assert {r.peer for step in steps for r in step.recvs} == {5}

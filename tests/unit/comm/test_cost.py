@@ -1,4 +1,4 @@
-"""The cost formulas against a simulation of the schedules themselves."""
+"""Test the cost formulas against a simulation of the schedules."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_shared_memory_synchronises_three_times_with_fewer_copies_than_a_ring():
         assert seconds == pytest.approx(inner[2] + rabenseifner_cost(2, n, link))
 
 
-def test_simulation_by_hand():
+def test_simulation_matches_a_worked_example():
     # Rank 0 sends 10 bytes to 1, which passes them on to 2 while it takes 20 more and adds them up.
     steps = (
         (ScheduleStep((Send(1, 0, 10),)), ScheduleStep((Send(1, 10, 30),))),
@@ -92,7 +92,7 @@ def test_crossover_of_recursive_doubling_and_rabenseifner():
     assert both[0](p, 1.1 * crossover, link, 1) > both[1](p, 1.1 * crossover, link, 1)
 
 
-def test_best_segment_is_best():
+def test_best_segment_minimizes_chain_cost():
     nbytes = 1 << 26
     best = best_segment(8, nbytes, ETHERNET)
     costs = {scale: chain_cost(8, nbytes, ETHERNET, nbytes / (round(nbytes / best) * scale)) for scale in (0.5, 1, 2)}

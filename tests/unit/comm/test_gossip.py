@@ -1,4 +1,4 @@
-"""Topologies one by one, spectra from the literature, compressed and asynchronous gossip."""
+"""Tests for individual topologies, their spectra, and compressed and asynchronous gossip."""
 
 from __future__ import annotations
 
@@ -31,8 +31,7 @@ from sparkdl.comm.gossip import (
 from tests.support.ranks import group, on_ranks, run
 
 
-def test_neighbours():
-    """Targets by how far on they are, sources by how far back."""
+def test_neighbors_are_sorted_by_distance():
     assert gossip.Ring()(0, 0, 5) == ((1, 4), (4, 1))
     assert gossip.Ring()(0, 1, 2) == ((0,), (0,))
     assert gossip.Ring("right")(0, 4, 5) == ((0,), (3,))
@@ -49,7 +48,7 @@ def test_neighbours():
     assert gossip.Hierarchical(group=2)(1, 3, 5).targets == (1,)  # the third group has no second rank
 
 
-def test_random_pairs_are_pairs_and_even_chances():
+def test_random_pairs_are_mutual_and_uniform():
     met = np.zeros((6, 6))
     for step in range(600):
         for rank in range(6):
@@ -63,9 +62,9 @@ def test_random_pairs_are_pairs_and_even_chances():
 @pytest.mark.parametrize(("size", "rho"), [(8, 0.805), (16, 0.949), (32, 0.987), (64, 0.997)])
 def test_spectral_radius_of_the_ring(size, rho):
     """(1 + 2 cos(2 pi / n)) / 3."""
-    found = 1 - spectral_gap(mixing_matrix(gossip.Ring(), size))
-    assert found == pytest.approx((1 + 2 * math.cos(2 * math.pi / size)) / 3, abs=1e-12)
-    assert found == pytest.approx(rho, abs=5e-4)
+    result = 1 - spectral_gap(mixing_matrix(gossip.Ring(), size))
+    assert result == pytest.approx((1 + 2 * math.cos(2 * math.pi / size)) / 3, abs=1e-12)
+    assert result == pytest.approx(rho, abs=5e-4)
 
 
 @pytest.mark.parametrize("rounds", range(1, 8))
@@ -74,7 +73,7 @@ def test_spectral_gap_of_the_exponential_graph(rounds):
     assert gap == pytest.approx(2 / (1 + rounds), abs=1e-12)
 
 
-def test_the_full_graph_is_exact_at_once():
+def test_full_graph_averages_in_one_step():
     for size in (1, 2, 9):
         np.testing.assert_allclose(mixing_matrix(gossip.Full(), size), np.full((size, size), 1 / size), atol=1e-15)
         assert spectral_gap(mixing_matrix(gossip.Full(), size)) == pytest.approx(1, abs=1e-12)
@@ -97,8 +96,7 @@ def test_metropolis_weights_of_a_star():
     assert mixing_weights(gossip.Star(), 0, 2, 5, "column") == (1 / 2, (1 / 5,))
 
 
-def test_plain_mixing_is_off_where_push_sum_is_not():
-    """On a graph that is not balanced."""
+def test_only_push_sum_finds_the_mean_on_an_unbalanced_graph():
     start, topology = np.arange(6.0), gossip.RandomOut(2, seed=4)
 
     def work(t):
@@ -115,8 +113,8 @@ def test_plain_mixing_is_off_where_push_sum_is_not():
 
 
 @dataclass(frozen=True)
-class Table(Topology):
-    """Given by its lists."""
+class ExplicitTopology(Topology):
+    """A topology defined by explicit neighbor lists."""
 
     rows: tuple[Neighbours, ...]
 
@@ -134,12 +132,12 @@ class Table(Topology):
         ([((1,), ()), ((), (0,))], "metropolis weights: the column of rank 0 sums to 1.5, not 1. Use push-sum"),
     ],
 )
-def test_bad_graphs_are_refused(rows, message):
+def test_invalid_graphs_are_rejected(rows, message):
     with pytest.raises(ValueError, match=message):
-        check_topology(Table(tuple(Neighbours(*row) for row in rows)), len(rows))
+        check_topology(ExplicitTopology(tuple(Neighbours(*row) for row in rows)), len(rows))
 
 
-def test_different_settings_are_found_before_anyone_waits():
+def test_mismatched_seeds_are_detected_before_mixing():
     def work(t):
         with pytest.raises(ValueError, match=r"rank \d, step 0: RandomPairs\(seed=\d\) expects messages from"):
             check_agreement(t, gossip.RandomPairs(seed=t.rank), 0)
@@ -162,8 +160,8 @@ def _outcome(t, topology):
     return ""
 
 
-def test_fields_have_limits():
-    with pytest.raises(ValueError, match='direction must be "both", "left" or "right"'):
+def test_invalid_arguments_are_rejected():
+    with pytest.raises(ValueError, match="direction must be one of 'both', 'left', 'right'"):
         gossip.Ring("up")
     with pytest.raises(ValueError, match="group must be an integer"):
         gossip.Hierarchical(group=0)
@@ -172,18 +170,18 @@ def test_fields_have_limits():
 
 
 @pytest.mark.parametrize("size", [1, 4])
-def test_consensus_distance(size):
+def test_consensus_distance_is_the_rms_distance_to_the_mean(size):
     start = np.random.default_rng(0).standard_normal((size, 30)).astype(np.float32)
     with group("inproc", size) as transports:
-        found = run(transports, lambda t: consensus_distance(t, start[t.rank]))
+        result = run(transports, lambda t: consensus_distance(t, start[t.rank]))
     wide = start.astype(np.float64)
     expected = np.sqrt(np.mean(np.sum((wide - wide.mean(axis=0)) ** 2, axis=1)))
-    assert found == pytest.approx([expected] * size, rel=1e-12)
+    assert result == pytest.approx([expected] * size, rel=1e-12)
 
 
 @pytest.mark.parametrize("kind", ["tcp", "shm"])
-def test_over_the_wire_as_in_process(kind):
-    """With vectors longer than what the channels take at once."""
+def test_network_transports_match_in_process_transport(kind):
+    """The vectors exceed the transports' buffers."""
 
     def work(t):
         vec, weight = np.random.default_rng(t.rank).standard_normal(300_000), 1.0
@@ -247,7 +245,7 @@ def test_compressed_mixing_needs_a_static_graph():
 # ---- asynchronous
 
 
-def test_roles():
+def test_even_ranks_are_active():
     roles = Bipartite(seed=2)
     assert [roles.active(rank) for rank in range(4)] == [True, False, True, False]
     assert list(roles.peers(2, 6)) == [1, 3, 5]
@@ -258,7 +256,7 @@ def test_roles():
 
 @pytest.mark.parametrize("size", [2, 5, 6])
 def test_asynchronous_averaging_keeps_the_sum_and_agrees(size):
-    """While ranks ask and answer, each also adds updates of its own, under its lock."""
+    """Each rank also applies local updates during the exchanges."""
     roles, steps = Bipartite(), 150
     edges = {(a, b): in_process_group(2) for a in range(size) if roles.active(a) for b in roles.peers(a, size)}
     vecs = np.random.default_rng(size).standard_normal((size, 200))

@@ -1,4 +1,4 @@
-"""Butterflies add up in one order: the bits of a sum depend on the number of ranks, not on algorithm or pieces."""
+"""Test that butterfly allreduce results depend only on the number of ranks."""
 
 from __future__ import annotations
 
@@ -23,28 +23,28 @@ def total(size: int, algorithm: str, cut: int, kind: str = "inproc") -> bytes:
         return vec.tobytes()
 
     with group(kind, size) as transports:
-        found = on_ranks(size, lambda rank: work(transports[rank]))
-    assert len(set(found)) == 1
-    return found[0]
+        result = on_ranks(size, lambda rank: work(transports[rank]))
+    assert len(set(result)) == 1
+    return result[0]
 
 
 @pytest.mark.parametrize("size", [2, 3, 4, 5, 6, 7, 8, 9, 16])
-def test_one_order_of_addition(size: int) -> None:
+def test_butterfly_algorithms_are_bitwise_identical(size: int) -> None:
     sums = {total(size, a, cut) for a in ("recursive_doubling", "rabenseifner") for cut in (0, 1, 500, COUNT - 3)}
     assert len(sums) == 1
 
 
-def test_a_ring_adds_in_an_order_that_depends_on_the_pieces() -> None:
+def test_ring_result_depends_on_bucket_boundaries() -> None:
     assert len({total(5, "ring", cut) for cut in (0, 500)}) == 2
 
 
 @pytest.mark.parametrize("size", [2, 3, 4, 5, 6, 8])
-def test_memory_in_common_adds_in_the_same_order(size: int) -> None:
+def test_shared_memory_matches_recursive_doubling_bitwise(size: int) -> None:
     assert total(size, "shared", 500, "shm") == total(size, "recursive_doubling", 0)
 
 
 @pytest.mark.parametrize("kind", ["inproc", "shm", "tcp"])
-def test_a_reproducible_choice_is_made_among_butterflies(kind: str) -> None:
+def test_reproducible_mode_selects_only_butterfly_algorithms(kind: str) -> None:
     def work(transport: Transport) -> set[str]:
         return {choice.algorithm for choice in AllReducer(transport, budget_s=0.05, reproducible=True).table}
 
@@ -53,6 +53,6 @@ def test_a_reproducible_choice_is_made_among_butterflies(kind: str) -> None:
     assert tables[0] == tables[1] == tables[2] <= {"recursive_doubling", "rabenseifner", "shared"}
 
 
-def test_arenas_that_a_butterfly_could_have_made() -> None:
+def test_butterfly_order_is_detected_from_the_host_layout() -> None:
     orders = {"aaa": True, "abc": True, "aabb": True, "abab": False, "aaab": False, "aabbcc": False, "aaaabbbb": True}
     assert {names: in_butterfly_order(Hosts.of(names)) for names in orders} == orders

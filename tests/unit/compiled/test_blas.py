@@ -1,4 +1,4 @@
-"""Whether products take one core is asked of the library that multiplies, in processes set up one way and another."""
+"""Tests for detecting and limiting the BLAS thread count, in fresh processes."""
 
 from __future__ import annotations
 
@@ -7,8 +7,6 @@ import subprocess
 import sys
 
 import pytest
-
-pytest.importorskip("threadpoolctl")
 
 ASK = """
 from sparkdl.compiled.blas import multiplies_alone, multiply_alone
@@ -34,7 +32,7 @@ print(blas.multiplies_alone())
 """
 
 
-def answers(script: str, **settings: str) -> str:
+def run_script(script: str, **settings: str) -> str:
     names = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
     env = {name: value for name, value in os.environ.items() if name not in names} | settings
     done = subprocess.run(
@@ -43,20 +41,20 @@ def answers(script: str, **settings: str) -> str:
     return done.stdout.strip()
 
 
-def test_as_spark_sets_it() -> None:
-    assert answers(ASK, OMP_NUM_THREADS="1") == "True True"
+def test_omp_num_threads_1_is_detected() -> None:
+    assert run_script(ASK, OMP_NUM_THREADS="1") == "True True"
 
 
-@pytest.mark.skipif((os.cpu_count() or 1) < 2, reason="one core is all there is")
-def test_several_cores_until_they_are_limited() -> None:
-    assert answers(ASK, OMP_NUM_THREADS="2") == "False True"
+@pytest.mark.skipif((os.cpu_count() or 1) < 2, reason="not applicable to a single core")
+def test_multithreaded_blas_can_be_limited() -> None:
+    assert run_script(ASK, OMP_NUM_THREADS="2") == "False True"
 
 
-@pytest.mark.skipif((os.cpu_count() or 1) < 2, reason="one core is all there is")
-def test_a_limit_ends_with_its_last_user() -> None:
-    assert answers(WITHIN, OMP_NUM_THREADS="2") == "True False True"
+@pytest.mark.skipif((os.cpu_count() or 1) < 2, reason="not applicable to a single core")
+def test_thread_limit_is_reference_counted() -> None:
+    assert run_script(WITHIN, OMP_NUM_THREADS="2") == "True False True"
 
 
 def test_without_threadpoolctl_the_environment_decides() -> None:
-    assert answers(WITHOUT, OMP_NUM_THREADS="1") == "True"
-    assert answers(WITHOUT) == str(os.cpu_count() == 1)
+    assert run_script(WITHOUT, OMP_NUM_THREADS="1") == "True"
+    assert run_script(WITHOUT) == str(os.cpu_count() == 1)

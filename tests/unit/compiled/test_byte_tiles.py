@@ -1,20 +1,19 @@
-"""Tiles of products of bytes, by this processor's instructions and without them, against products of whole numbers."""
+"""Test int8 tiles against integer matrix products, with and without SIMD instructions."""
 
 from __future__ import annotations
 
 from typing import Any
 
+import numba
 import numpy as np
 import pytest
 
 from sparkdl.compiled import byte_tiles
 from sparkdl.compiled.byte_tiles import COLUMNS, GROUP, byte_tile
 
-numba: Any = pytest.importorskip("numba")
-
 
 @pytest.mark.parametrize("instructions", [True, False])
-def test_a_tile_is_the_product_of_its_bytes(instructions: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tile_matches_integer_matmul(instructions: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if not instructions:
         monkeypatch.setattr(byte_tiles, "INSTRUCTIONS", {})
     tile: Any = byte_tile(2)

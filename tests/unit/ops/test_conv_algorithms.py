@@ -1,4 +1,4 @@
-"""The algorithms of convolution: each is the definition, and the choice among them is what was asked for."""
+"""Tests for the convolution algorithms and their selection."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from sparkdl.compiled import compiling
 from sparkdl.nn import Conv2D, Ctx
 from sparkdl.ops import algorithms, conv, direct, fft, winograd
-from sparkdl.ops.algorithms import ALGORITHMS, Problem, by_rule, choose, preferring, tune
+from sparkdl.ops.algorithms import ALGORITHMS, Problem, choose, choose_by_heuristic, default_algorithm, tune
 from sparkdl.ops.window import Window
 from tests.support.conv_cases import CASES, Case, by_loops, each_case
 
@@ -30,10 +30,8 @@ CASES = CASES | {
 
 
 @pytest.fixture(params=["plain", "compiled"])
-def twins(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Everything in NumPy, then with compiled twins."""
-    if request.param == "compiled":
-        pytest.importorskip("numba")
+def kernels(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Run each test with NumPy and with compiled kernels."""
     with compiling(request.param == "compiled"):
         yield
 
@@ -41,14 +39,14 @@ def twins(request: pytest.FixtureRequest) -> Iterator[None]:
 @pytest.fixture(params=["one-block", "many-blocks"])
 def blocks(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Everything in one block, or in blocks so small that they cut images."""
-    monkeypatch.setattr(winograd, "PART_ELEMENTS", 1)
-    monkeypatch.setattr(winograd, "LEAST_PART", 2)
+    monkeypatch.setattr(winograd, "CHUNK_ELEMENTS", 1)
+    monkeypatch.setattr(winograd, "MIN_CHUNK_CHANNELS", 2)
     if request.param == "many-blocks":
         monkeypatch.setattr(conv, "BLOCK_PIXELS", (1, 7))
         monkeypatch.setattr(direct, "BLOCK_ELEMENTS", 40)
         monkeypatch.setattr(fft, "BLOCK_ELEMENTS", 1)
         monkeypatch.setattr(winograd, "BLOCK_ELEMENTS", 1)
-        monkeypatch.setattr(winograd, "MOST_TILES", 3)
+        monkeypatch.setattr(winograd, "MAX_TILES", 3)
 
 
 def problem(case: Case, rows: int = 3) -> Problem:
@@ -81,8 +79,8 @@ APPLYING = [(name, k) for name, a in ALGORITHMS.items() for k, c in CASES.items(
 
 
 @pytest.mark.parametrize(("name", "kind"), APPLYING, ids=["-".join(pair) for pair in APPLYING])
-@pytest.mark.usefixtures("twins", "blocks")
-def test_every_algorithm_is_the_definition(name: str, kind: str) -> None:
+@pytest.mark.usefixtures("kernels", "blocks")
+def test_every_algorithm_matches_the_definition(name: str, kind: str) -> None:
     algorithm, case, known = ALGORITHMS[name], CASES[kind], reference(kind)
     x, W, dy = known.arrays
     for bias in (None, known.b):
@@ -95,7 +93,7 @@ def test_every_algorithm_is_the_definition(name: str, kind: str) -> None:
     np.testing.assert_allclose(np.vdot(dW, known.other_W), known.along_W, rtol=1e-10, atol=1e-10)
 
 
-def test_each_applies_where_it_can() -> None:
+def test_algorithms_report_the_cases_they_support() -> None:
     applying = {name: {kind for other, kind in APPLYING if other == name} for name in ALGORITHMS}
     assert applying["im2row"] == applying["fft"] == set(CASES)
     assert {"1x1-padded", "dilation", "stride", "mostly-padding"} <= applying["direct"]
@@ -110,7 +108,7 @@ BOUNDS = {"im2row": 7e-7, "direct": 3e-6, "fft": 5e-7, "winograd2": 1e-6, "winog
 
 @pytest.mark.parametrize("name", ALGORITHMS)
 @pytest.mark.parametrize("channels", [16, 256])
-@pytest.mark.usefixtures("twins")
+@pytest.mark.usefixtures("kernels")
 def test_errors_in_float32_are_as_stated(name: str, channels: int) -> None:
     case = Case((8, 8), PADDED, channels, channels)
     x, W, dy = case.arrays(rows=2, dtype=np.float32)
@@ -127,8 +125,8 @@ def test_errors_in_float32_are_as_stated(name: str, channels: int) -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in ALGORITHMS if ALGORITHMS[name].applies(PADDED, 1)])
-@pytest.mark.usefixtures("twins")
-def test_no_rows(name: str) -> None:
+@pytest.mark.usefixtures("kernels")
+def test_empty_batch_is_supported(name: str) -> None:
     x, W, dy = Case((5, 6), PADDED).arrays(rows=0)
     algorithm = ALGORITHMS[name]
     assert algorithm.forward(x, W, PADDED, 1, None).shape == dy.shape
@@ -137,9 +135,9 @@ def test_no_rows(name: str) -> None:
 
 
 @each_case
-def test_the_rule_names_what_applies(case: Case) -> None:
+def test_heuristic_selects_an_applicable_algorithm(case: Case) -> None:
     for strict in (False, True):
-        name = by_rule(problem(case), strict)
+        name = choose_by_heuristic(problem(case), strict)
         assert ALGORITHMS[name].applies(case.win, case.groups)
         assert not (strict and ALGORITHMS[name].coarse)
 
@@ -158,34 +156,35 @@ def test_the_rule_names_what_applies(case: Case) -> None:
         (Case((64, 64), Window((15, 15)), 8, 8), "fft", "direct"),
     ],
 )
-def test_the_rule_on_known_shapes(case: Case, name: str, strict_name: str) -> None:
-    pytest.importorskip("numba")
+def test_heuristic_selects_the_expected_algorithm(case: Case, name: str, strict_name: str) -> None:
     with compiling(True):
-        assert by_rule(problem(case, 64)) == name
-        assert by_rule(problem(case, 64), strict=True) == strict_name
+        assert choose_by_heuristic(problem(case, 64)) == name
+        assert choose_by_heuristic(problem(case, 64), strict=True) == strict_name
 
 
-def test_strict_accuracy_keeps_coarse_algorithms_out() -> None:
-    pytest.importorskip("numba")
+def test_strict_mode_excludes_less_accurate_algorithms() -> None:
     shape = Problem((64, 32, 32, 64), 64, PADDED, 1, "<f4")
-    with compiling(True), preferring(strict=True):
+    with compiling(True), default_algorithm(strict=True):
         assert choose("auto", shape) is ALGORITHMS["winograd2"]
         assert choose("winograd4", shape) is ALGORITHMS["winograd4"]  # asked for by name
     assert choose("auto", shape) is ALGORITHMS["winograd4"]
 
 
-def test_a_preference_gives_way_where_it_does_not_apply() -> None:
+def test_inapplicable_default_falls_back_to_the_heuristic() -> None:
     strided = Problem((2, 8, 8, 4), 4, Window((3, 3), (2, 2)), 1, "<f4")
-    with preferring("winograd4"):
-        assert choose("auto", strided) is ALGORITHMS[by_rule(strided)]
+    with default_algorithm("winograd4"):
+        assert choose("auto", strided) is ALGORITHMS[choose_by_heuristic(strided)]
         assert choose("auto", strided._replace(win=PADDED)) is ALGORITHMS["winograd4"]
-    with pytest.raises(ValueError, match=r"'winograd4' does not apply .*leave the choice"):
+    with pytest.raises(ValueError, match=r"'winograd4' does not apply .*Use algorithm="):
         choose("winograd4", strided)
-    with pytest.raises(ValueError, match=r"no algorithm 'gemm'.*rule, tuned, im2row"), preferring("gemm"):
+    with (
+        pytest.raises(ValueError, match=r"Unknown convolution algorithm 'gemm'.*rule, tuned, im2row"),
+        default_algorithm("gemm"),
+    ):
         pass
 
 
-def test_the_tuner_takes_the_fastest_and_remembers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tuner_selects_and_caches_the_fastest_algorithm(monkeypatch: pytest.MonkeyPatch) -> None:
     cost = {"im2row": 3.0, "direct": 9.0, "fft": 2.0, "winograd2": 1.0, "winograd4": 0.5}
     runs: list[str] = []
 
@@ -193,7 +192,7 @@ def test_the_tuner_takes_the_fastest_and_remembers(monkeypatch: pytest.MonkeyPat
         runs.append(next(n for n, a in ALGORITHMS.items() if a is run.args[0]))  # type: ignore[attr-defined]
         return cost[runs[-1]]
 
-    monkeypatch.setattr(algorithms, "_seconds", seconds)
+    monkeypatch.setattr(algorithms, "_time_call", seconds)
     shape = Problem((2, 9, 9, 3), 5, PADDED, 1, "<f4")
     try:
         assert tune(shape, False, False) == "winograd4"
@@ -212,14 +211,14 @@ def test_the_tuner_takes_the_fastest_and_remembers(monkeypatch: pytest.MonkeyPat
         tune.cache_clear()
 
 
-def test_the_tuner_runs() -> None:
+def test_tuner_works_with_real_timings() -> None:
     name = tune(Problem((2, 6, 6, 3), 4, PADDED, 1, "<f4"), False, False)
     assert name in ALGORITHMS
     assert tune(Problem((0, 6, 6, 3), 4, PADDED, 1, "<f4"), False, False) == "im2row"
 
 
 @pytest.mark.parametrize("name", ["auto", "rule", "tuned", *ALGORITHMS])
-def test_a_layer_gives_the_same_by_any_algorithm(name: str) -> None:
+def test_layer_output_is_the_same_for_every_algorithm(name: str) -> None:
     x, W, _ = Case((8, 9), PADDED, 16, 16).arrays()
     p, g = {"W": W, "b": RNG.standard_normal(16)}, {"W": np.zeros_like(W), "b": np.zeros(16)}
     layer = Conv2D(16, 3, algorithm=name)
@@ -230,6 +229,12 @@ def test_a_layer_gives_the_same_by_any_algorithm(name: str) -> None:
     assert math.isclose(np.vdot(g["W"], W), np.vdot(y, y - p["b"]), rel_tol=1e-11)
 
 
-def test_a_layer_refuses_an_algorithm_that_there_is_not() -> None:
+def test_typo_in_environment_variable_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sparkdl.ops.algorithms._preferred", "diret")
+    with pytest.raises(ValueError, match=r"'diret' in SPARKDL_CONV\. Did you mean 'direct'"):
+        choose("auto", Problem((1, 8, 8, 4), 4, PADDED, 1, "float32"))
+
+
+def test_layer_rejects_unknown_algorithm() -> None:
     with pytest.raises(ValueError, match=r"Conv2D\(algorithm='gemm'\): algorithm must be one of auto, direct"):
         Conv2D(4, 3, algorithm="gemm")

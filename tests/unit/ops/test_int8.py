@@ -1,4 +1,4 @@
-"""Products with int8 weights, compiled and by NumPy, against the bounds that follow from how they round."""
+"""Test int8 matrix multiplication against its quantization error bounds."""
 
 from __future__ import annotations
 
@@ -10,11 +10,8 @@ import pytest
 
 from sparkdl._typing import Array
 from sparkdl.compiled import compiling
-from sparkdl.ops.int8 import Int8Matrix, matmul_int8
-
-pytest.importorskip("numba")
-
 from sparkdl.ops.fast import int8 as fast
+from sparkdl.ops.int8 import Int8Matrix, matmul_int8
 
 SHAPES = [(1, 8, 16), (2, 3, 1), (5, 17, 33), (121, 64, 16), (130, 259, 47), (7, 1000, 300)]
 
@@ -49,7 +46,7 @@ def check(x: Array, W: Array, bias: Array | None = None) -> Array:
 
 @pytest.mark.parametrize("dtype", ["f4", "f8"])
 @pytest.mark.parametrize(("rows", "inner", "cols"), SHAPES)
-def test_products_of_any_shape(rows: int, inner: int, cols: int, dtype: str) -> None:
+def test_error_is_bounded_for_all_shapes(rows: int, inner: int, cols: int, dtype: str) -> None:
     x, W, bias = drawn(rows, inner, dtype=dtype), drawn(inner, cols, dtype=dtype), drawn(cols, dtype=dtype)
     check(x, W)
     check(np.maximum(x, 0), W, bias)
@@ -58,15 +55,15 @@ def test_products_of_any_shape(rows: int, inner: int, cols: int, dtype: str) -> 
 
 
 @pytest.mark.parametrize("sign", [1, -1])
-def test_the_largest_sums_fit_the_registers(sign: int) -> None:
-    """All inputs and weights as large as they can be: products in 16 bits would be cut off if the scales let them."""
+def test_accumulators_do_not_saturate(sign: int) -> None:
+    """Maximal inputs and weights are the worst case for the 16-bit partial sums."""
     x, W = np.ones((4, 4096), np.float32), np.full((4096, 20), sign, np.float32)
     np.testing.assert_allclose(check(x, W), sign * 4096, rtol=0.01)
     W[::2] *= 0.01
     check(x, W)
 
 
-def test_of_whole_numbers_within_reach_the_product_is_exact() -> None:
+def test_small_integer_inputs_give_exact_products() -> None:
     rng = np.random.default_rng(3)
     w, x = rng.integers(-32, 33, (40, 24)), rng.integers(0, 127, (9, 40))
     x[:, 0], x[:, 1] = 126, 0
@@ -76,17 +73,17 @@ def test_of_whole_numbers_within_reach_the_product_is_exact() -> None:
 
 
 def test_columns_of_equal_weights_are_exact() -> None:
-    """Their largest sums leave a scale with which all of them round the same way."""
+    """All weights of such a column round alike, so refitting the scale removes the error."""
     x, W = np.full((4, 256), 7, np.float32), np.full((256, 16), 5, np.float32)
     np.testing.assert_allclose(matmul_int8(x, Int8Matrix.rounded(W)), x @ W, rtol=1e-6)
 
 
-def test_weights_of_an_earlier_version_are_rounded_to_fit() -> None:
+def test_legacy_weights_are_requantized_to_avoid_overflow() -> None:
     w, x = np.full((32, 16), 60, np.int8), np.ones((2, 32), np.float32)
     np.testing.assert_allclose(matmul_int8(x, Int8Matrix.of(w, np.full(16, 0.5, np.float32))), 32 * 30, rtol=0.01)
 
 
-def test_rows_without_a_value_do_not_spoil_the_others() -> None:
+def test_nonfinite_rows_do_not_affect_other_rows() -> None:
     x, W = drawn(9, 70), drawn(70, 30)
     whole = matmul_int8(x, Int8Matrix.rounded(W))
     for row, odd in ((1, np.nan), (2, np.inf), (4, -np.inf), (5, -np.nan)):
@@ -99,7 +96,7 @@ def test_rows_without_a_value_do_not_spoil_the_others() -> None:
     np.testing.assert_array_equal(matmul_int8(x, Int8Matrix.rounded(0 * W), np.ones(30, np.float32))[0], 1)
 
 
-def test_compiled_or_not_the_bits_are_the_same(kernels: bool) -> None:
+def test_compiled_result_is_bitwise_identical_to_numpy(kernels: bool) -> None:
     x, matrix = drawn(500, 128), Int8Matrix.rounded(drawn(128, 64))
     with compiling(not kernels):
         other = matmul_int8(x, matrix)

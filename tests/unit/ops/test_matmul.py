@@ -1,4 +1,4 @@
-"""Matrix products in all layouts, compiled and by NumPy, against products in float64."""
+"""Test compiled and NumPy matrix multiplication in all memory layouts against float64."""
 
 from __future__ import annotations
 
@@ -12,14 +12,11 @@ import pytest
 from sparkdl._typing import Array
 from sparkdl.compiled import compiling, flat_view
 from sparkdl.compiled.blas import alike_rows
+from sparkdl.ops.fast import matmul as fast
 from sparkdl.ops.matmul import add_matmul, matmul
 
-pytest.importorskip("numba")
-
-from sparkdl.ops.fast import matmul as fast
-
 SHAPES = [(128, 256, 32), (7, 500, 300), (130, 259, 291), (33, 17, 1025), (1030, 8, 63), (1, 2048, 260), (300, 1, 2000)]
-ERROR = {"f4": 4e-7, "f8": 1e-15}  # of the largest result, for each root of a term
+ERROR = {"f4": 4e-7, "f8": 1e-15}  # relative error per square root of the inner dimension
 
 
 def turned(a: Array) -> Array:
@@ -27,7 +24,7 @@ def turned(a: Array) -> Array:
 
 
 def spread(a: Array) -> Array:
-    """Rows that lie further apart than they are long."""
+    """Copy a matrix into a layout with gaps between its rows."""
     wide = np.full((*a.shape[:-1], a.shape[-1] + 5), np.nan, a.dtype)
     wide[..., 2:-3] = a
     return wide[..., 2:-3]
@@ -39,7 +36,7 @@ PAIRS = list(itertools.product(LAYOUTS, repeat=2))
 
 @pytest.fixture(params=[True, False], ids=["compiled", "numpy"], autouse=True)
 def kernels(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[bool]:
-    """Small products are multiplied by the kernel, too."""
+    """Run each test with NumPy and with the compiled kernel, even for small products."""
     monkeypatch.setattr(fast, "AVX512", True)
     monkeypatch.setattr(fast, "MIN_WORK", 0)
     monkeypatch.setattr(fast, "MIN_TERMS", 1)
@@ -50,8 +47,8 @@ def kernels(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
 
 @pytest.mark.parametrize("dtype", ["f4", "f8"])
 @pytest.mark.parametrize(("inner", "cols"), [(5, 3), (300, 70), (784, 256)])
-def test_the_bits_of_a_row_do_not_depend_on_the_others(dtype: str, inner: int, cols: int) -> None:
-    """With compiled products alone: a BLAS may take the last rows in another way."""
+def test_batch_invariant_mode_is_bitwise_independent_of_batch_size(dtype: str, inner: int, cols: int) -> None:
+    """Only the compiled kernel guarantees this."""
     a, b = drawn(133, inner, dtype=dtype), drawn(inner, cols, dtype=dtype)
     with compiling(True), alike_rows():
         whole = matmul(a, b)
@@ -78,7 +75,7 @@ def check(got: Array, a: Array, b: Array, plus: Any = 0) -> None:
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
 @pytest.mark.parametrize("dtype", ERROR)
 @pytest.mark.parametrize("layouts", PAIRS, ids="-".join)
-def test_layouts(shape: tuple[int, int, int], dtype: str, layouts: tuple[str, str]) -> None:
+def test_all_layouts_match_the_reference(shape: tuple[int, int, int], dtype: str, layouts: tuple[str, str]) -> None:
     rows, inner, cols = shape
     first, second = (LAYOUTS[name] for name in layouts)
     a, b, bias = first(drawn(rows, inner, dtype=dtype)), second(drawn(inner, cols, dtype=dtype)), drawn(cols)
@@ -97,18 +94,18 @@ def test_layouts(shape: tuple[int, int, int], dtype: str, layouts: tuple[str, st
 
 @pytest.mark.parametrize("layouts", PAIRS, ids="-".join)
 def test_the_kernel_takes_all_layouts(layouts: tuple[str, str]) -> None:
-    if not fast.WIDE:
-        pytest.skip("it serves processors with AVX-512")
+    if not fast.AVX512:
+        pytest.skip("requires AVX-512")
     for shapes in (((60, 70), (70, 80)), ((3, 60, 70), (3, 70, 80))):
         a, b = (LAYOUTS[name](drawn(*shape)) for name, shape in zip(layouts, shapes, strict=True))
-        found = fast.matmul(a, b)
-        assert found is not NotImplemented
-        check(found, a, b)
-        assert fast.add_matmul(a, b, np.zeros_like(found)) is not NotImplemented
+        actual = fast.matmul(a, b)
+        assert actual is not NotImplemented
+        check(actual, a, b)
+        assert fast.add_matmul(a, b, np.zeros_like(actual)) is not NotImplemented
 
 
 @pytest.mark.parametrize("layouts", PAIRS, ids="-".join)
-def test_stacks(layouts: tuple[str, str]) -> None:
+def test_batched_products_match_the_reference(layouts: tuple[str, str]) -> None:
     a, b = (LAYOUTS[name](x) for name, x in zip(layouts, (drawn(5, 40, 300), drawn(5, 300, 34)), strict=True))
     check(matmul(a, b), a, b)
     M = np.ones((5, 40, 100), np.float32)
@@ -117,8 +114,8 @@ def test_stacks(layouts: tuple[str, str]) -> None:
     assert (M[:, :, 84:] == 1).all()
 
 
-def test_parts_of_one_array() -> None:
-    """As groups of channels lie within an image."""
+def test_views_of_one_array_can_be_multiplied() -> None:
+    """Grouped convolution passes such views."""
     x, W = drawn(600, 4, 24), drawn(24, 4, 40)
     y = np.empty((600, 4, 40), np.float32)
     matmul(x.transpose(1, 0, 2), W.transpose(1, 0, 2), y.transpose(1, 0, 2))
@@ -143,14 +140,14 @@ def test_parts_of_one_array() -> None:
     ids=["upwards", "every other", "two dtypes", "stacks of stacks", "one for all", "integers", "no rows", "no terms",
          "no columns", "one row again and again", "bytes the other way round"],
 )  # fmt: skip
-def test_whatever_numpy_multiplies(pair: tuple[Array, Array]) -> None:
+def test_unusual_operands_match_numpy(pair: tuple[Array, Array]) -> None:
     a, b = pair
     np.testing.assert_allclose(matmul(a, b), a @ b, rtol=1e-6, atol=1e-6)
     once = matmul(a, b)
     np.testing.assert_allclose(add_matmul(a, b, once.copy()), 2 * once, rtol=1e-6, atol=1e-6)
 
 
-def test_matrices_that_do_not_fit() -> None:
+def test_mismatched_shapes_are_rejected() -> None:
     for a, b in ((drawn(300, 40), drawn(41, 300)), (drawn(3, 30, 40), drawn(4, 40, 30))):
         with pytest.raises(ValueError, match=r"matmul|broadcast"):
             matmul(a, b)
@@ -162,14 +159,14 @@ def test_matrices_that_do_not_fit() -> None:
 def test_infinities_and_nan_reach_their_row_and_column_only() -> None:
     a, b = drawn(40, 300), drawn(300, 60)
     a[3, 250], b[7, 59] = np.inf, np.nan
-    with np.errstate(invalid="ignore"):  # of which NumPy's own product tells on some processors
+    with np.errstate(invalid="ignore"):  # NumPy warns on some CPUs
         y = matmul(a, b)
     bad = np.zeros(y.shape, bool)
     bad[3], bad[:, 59] = True, True
     assert (~np.isfinite(y) == bad).all()
 
 
-def test_operands_marked_read_only() -> None:
+def test_read_only_operands_are_accepted() -> None:
     a, b = drawn(100, 300), turned(drawn(300, 70))
     for array in (a, b):
         array.flags.writeable = False
@@ -177,28 +174,28 @@ def test_operands_marked_read_only() -> None:
     check(matmul(a[:, 10:200], b[10:200]), a[:, 10:200], b[10:200])
 
 
-def test_long_sums_round_little() -> None:
-    """As gradients of weights are: all terms of one sign, whose running sum grows and grows."""
+def test_long_inner_products_stay_accurate() -> None:
+    """Terms of one sign are the worst case for a running sum."""
     terms = 100_000
     a, b = np.full((8, terms), 0.1, np.float32), np.ones((terms, 32), np.float32)
     exact = terms * float(np.float32(0.1))
     assert np.abs(matmul(a, b) / exact - 1).max() < 2e-5
 
 
-def test_a_row_has_the_same_bits_among_any_others(kernels: bool) -> None:
-    if not kernels or not fast.WIDE:
-        pytest.skip("not promised by a BLAS")
+def test_kernel_rows_are_bitwise_independent_of_other_rows(kernels: bool) -> None:
+    if not kernels or not fast.AVX512:
+        pytest.skip("not applicable to the BLAS path")
     a, b = drawn(200, 700), drawn(700, 90)
     whole = matmul(a, b)
     for rows in (slice(0, 1), slice(3, 14), slice(150, 200)):
         assert matmul(a[rows], b).tobytes() == whole[rows].tobytes()
 
 
-def test_memory_of_an_array_reaches_from_its_first_entry_to_its_last() -> None:
+def test_flat_view_spans_first_to_last_element() -> None:
     x = np.arange(24.0).reshape(2, 3, 4)
     np.testing.assert_array_equal(flat_view(x[:, 1:, 1:3]), np.arange(5.0, 23.0))
     np.testing.assert_array_equal(flat_view(x.T), np.arange(24.0))
     assert np.shares_memory(flat_view(x[:, 1:]), x)
     frozen = x.copy()
     frozen.flags.writeable = False
-    assert flat_view(frozen).flags.writeable  # what kernels are compiled for; they do not write to it
+    assert flat_view(frozen).flags.writeable  # kernels are compiled for writable arrays

@@ -1,4 +1,4 @@
-"""Sums of products over strided operands, by einsum over views of the same memory."""
+"""Test the tiled multiply-accumulate loops against einsum."""
 
 from __future__ import annotations
 
@@ -9,13 +9,12 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import numba
 import numpy as np
 import pytest
 from numpy.lib.stride_tricks import as_strided
 
-numba = pytest.importorskip("numba")
-
-from sparkdl.ops.fast.products import products  # noqa: E402
+from sparkdl.ops.fast.products import products
 
 
 @numba.njit  # type: ignore[untyped-decorator]
@@ -38,7 +37,7 @@ def check(count: int, width: int, dtype: str, transposed: bool, adding: bool = F
     expected += 9 if adding else D[1 : 1 + width]
     got = C[2:].reshape(count, ct)
     np.testing.assert_allclose(got[:, :width], expected, rtol=0, atol=1e-5 if dtype == "f4" else 1e-13)
-    assert (got[:, width:] == 9).all()  # nothing is written beside
+    assert (got[:, width:] == 9).all()  # no writes outside the output
     assert (C[:2] == 9).all()
 
 
@@ -47,7 +46,7 @@ def check(count: int, width: int, dtype: str, transposed: bool, adding: bool = F
 @pytest.mark.parametrize("count", [1, 2, 3, 5, 8, 13, 16, 31])
 @pytest.mark.parametrize("transposed", [False, True])
 @pytest.mark.parametrize("adding", [False, True])
-def test_products_over_strided_operands(count: int, width: int, dtype: str, transposed: bool, adding: bool) -> None:
+def test_strided_products_match_einsum(count: int, width: int, dtype: str, transposed: bool, adding: bool) -> None:
     check(count, width, dtype, transposed, adding)
 
 
@@ -63,18 +62,18 @@ for count in (1, 3, 9):
 
 
 @pytest.mark.long
-@pytest.mark.skipif(platform.machine() != "x86_64", reason="names a processor of that kind")
-def test_products_of_narrow_registers() -> None:
-    """As on a processor without AVX-512, which any that has it can play."""
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="not applicable outside x86-64")
+def test_products_are_correct_without_avx512() -> None:
+    """Compiles for an older CPU in a subprocess."""
     narrow = {"NUMBA_CPU_NAME": "haswell", "NUMBA_CPU_FEATURES": "+sse4.2,+avx,+avx2,+fma,+bmi,+bmi2"}
     root = Path(__file__).parents[3]
     env = os.environ | narrow | {"PYTHONPATH": str(root)}
     subprocess.run([sys.executable, "-c", OTHERS], env=env, cwd=root, check=True, timeout=120)
 
 
-def test_no_rows_no_terms() -> None:
+def test_empty_dimensions_are_supported() -> None:
     A, C = np.ones(8), np.zeros(8)
     run((A, 0, 1, 1, 1), (A, 0, 1, 1), (C, 0, 4), (A, 0, 0), (1, 1), 0, 4)
     assert not C.any()
     run((A, 0, 1, 1, 1), (A, 0, 1, 1), (C, 0, 4), (A, 0, 0), (0, 0), 2, 4)
-    assert C.sum() == 8  # what is added
+    assert C.sum() == 8  # only the addend remains

@@ -16,7 +16,7 @@ BAD = [math.nan, math.inf, -math.inf]
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @pytest.mark.parametrize(
-    ("grad", "max_norm", "expected", "found"),
+    ("grad", "max_norm", "expected", "initial_norm"),
     [
         ([3, 4], 1, [0.6, 0.8], 5),
         ([3, -4], 5, [3, -4], 5),
@@ -26,15 +26,17 @@ BAD = [math.nan, math.inf, -math.inf]
         ([3e30, 4e30], 1, [0.6, 0.8], 5e30),  # the squares do not fit float32
     ],
 )
-def test_by_norm(grad: list[float], max_norm: float, expected: Any, found: float, dtype: Any) -> None:
+def test_clip_by_norm_rescales_large_gradients(
+    grad: list[float], max_norm: float, expected: Any, initial_norm: float, dtype: Any
+) -> None:
     g = np.array(grad, dtype)
-    assert clip_by_norm(g, max_norm) == pytest.approx(found)
+    assert clip_by_norm(g, max_norm) == pytest.approx(initial_norm)
     np.testing.assert_allclose(g, expected, rtol=1e-6)
     assert g.dtype == dtype
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
-def test_by_value(dtype: Any) -> None:
+def test_clip_by_value_clamps_and_keeps_nan(dtype: Any) -> None:
     g = np.array([-3, -0.5, 0, 0.5, 3, math.nan, math.inf], dtype)
     clip_by_value(g, 1)
     np.testing.assert_array_equal(g, np.array([-1, -0.5, 0, 0.5, 1, math.nan, 1], dtype))
@@ -51,7 +53,7 @@ def test_squares_beyond_float64_have_an_infinite_norm() -> None:
     assert norm(np.array([1e200, 1.0])) == math.inf
 
 
-def test_no_copy_of_the_gradient() -> None:
+def test_clipping_does_not_copy_the_gradient() -> None:
     g = np.ones(1_000_000, np.float32)
     tracemalloc.start()
     try:
@@ -74,7 +76,7 @@ def test_no_copy_of_the_gradient() -> None:
     ],
     ids=repr,
 )
-def test_clip_returns_the_norm_before(clip: Clip, expected: Any) -> None:
+def test_clip_returns_the_unclipped_norm(clip: Clip, expected: Any) -> None:
     g = np.array([3.0, 4.0])
     assert clip.apply(g) == 5.0
     np.testing.assert_allclose(g, expected, rtol=1e-12)
@@ -82,13 +84,13 @@ def test_clip_returns_the_norm_before(clip: Clip, expected: Any) -> None:
 
 @pytest.mark.parametrize("bad", BAD)
 @pytest.mark.parametrize("clip", [Clip(), Clip(value=1), Clip(norm=1), Clip(value=1, norm=1)], ids=repr)
-def test_a_gradient_that_is_not_finite_is_reported_and_left_alone(clip: Clip, bad: float) -> None:
+def test_nonfinite_gradient_is_reported_and_unchanged(clip: Clip, bad: float) -> None:
     g = np.array([5.0, bad, -5.0], np.float32)
     assert not math.isfinite(clip.apply(g))
     np.testing.assert_array_equal(g, np.array([5.0, bad, -5.0], np.float32))
 
 
 @pytest.mark.parametrize("limits", [{"value": 0}, {"norm": -1}, {"norm": math.nan}, {"value": math.inf}, {"norm": "1"}])
-def test_wrong_limits_are_refused(limits: dict[str, Any]) -> None:
+def test_invalid_limits_are_rejected(limits: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=r"must be a number in \(0, inf\)"):
         Clip(**limits)

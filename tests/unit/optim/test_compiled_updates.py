@@ -1,4 +1,4 @@
-"""Compiled update rules give the bits of the NumPy ones: replicas may differ in what is installed."""
+"""Test that replicas with and without numba make identical optimizer updates."""
 
 from __future__ import annotations
 
@@ -8,12 +8,10 @@ import pytest
 from sparkdl.compiled import compiling
 from tests.catalogue import OPTIMIZERS, OptimizerCase
 
-pytest.importorskip("numba")
-
 
 @pytest.mark.parametrize("case", [pytest.param(c, id=c.id) for c in OPTIMIZERS])
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
-def test_the_same_bits(case: OptimizerCase, dtype: str) -> None:
+def test_compiled_update_is_bitwise_identical_to_numpy(case: OptimizerCase, dtype: str) -> None:
     ends = []
     for on in (False, True):
         rng = np.random.default_rng(0)

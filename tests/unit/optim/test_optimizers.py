@@ -1,4 +1,4 @@
-"""Update rules against hand-computed cases, plain-Python formulas in float64, and torch."""
+"""Test the optimizers against worked examples, plain Python formulas and PyTorch."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from sparkdl._typing import Array
 from sparkdl.optim import LAMB, LARS, SGD, AdaGrad, Adam, AdamW, ElementwiseRule, Nadam, Optimizer, RMSProp, Rule
-from sparkdl.optim.blocks import BLOCK, Span, norm, runs, tensors
+from sparkdl.optim.blocks import BLOCK, Span, iter_tensor_spans, merge_spans, norm
 
 Plain = Callable[[Any, float, list[float], list[float]], float]
 
@@ -25,11 +25,11 @@ class Seg(NamedTuple):
 
 
 def matrix(n: int, name: str = "dense/W") -> tuple[Seg, ...]:
-    """One segment that is no vector, so decay and trust apply."""
+    """Describe the parameters as one matrix, so that weight decay and trust ratios apply."""
     return (Seg(name, 0, n, (1, n)),)
 
 
-def walk(rule: Rule, w: Any, grads: Any, lrs: Any = None, segments: Any = None) -> Array:
+def run_updates(rule: Rule, w: Any, grads: Any, lrs: Any = None, segments: Any = None) -> Array:
     """Weights after each update, (steps, n), in float64."""
     w = np.array(w, np.float64).reshape(-1)
     state, path = rule.init(w), []
@@ -40,7 +40,7 @@ def walk(rule: Rule, w: Any, grads: Any, lrs: Any = None, segments: Any = None) 
     return np.array(path)
 
 
-# Hand-computed: rule, first weight, gradients, weights after each update.
+# Worked examples: rule, first weight, gradients, weights after each update.
 CASES = {
     "sgd": (SGD(0.1), 0, [1, 1], [-0.1, -0.2]),
     "momentum is not scaled by 1-mu": (SGD(0.1, 0.9), 0, [1, 1], [-0.1, -0.29]),
@@ -68,8 +68,8 @@ CASES = {
 
 
 @pytest.mark.parametrize(("rule", "w", "grads", "expected"), CASES.values(), ids=CASES)
-def test_by_hand(rule: Rule, w: Any, grads: Any, expected: Any) -> None:
-    np.testing.assert_allclose(walk(rule, w, grads)[:, 0], expected, rtol=2e-6)
+def test_updates_match_worked_examples(rule: Rule, w: Any, grads: Any, expected: Any) -> None:
+    np.testing.assert_allclose(run_updates(rule, w, grads)[:, 0], expected, rtol=2e-6)
 
 
 # The rules once more, one weight at a time, as the papers write them.
@@ -153,14 +153,14 @@ PLAIN = [
 
 
 @pytest.mark.parametrize(("plain", "rule"), PLAIN, ids=[repr(rule) for _, rule in PLAIN])
-def test_plain_formula(plain: Plain, rule: Rule) -> None:
+def test_updates_match_scalar_formulas(plain: Plain, rule: Rule) -> None:
     rng = np.random.default_rng(3)
     w, grads, lrs = rng.normal(size=3), rng.normal(size=(90, 3)), rng.uniform(0.001, 0.1, 90)
     expected = [plain(rule, float(w[i]), [float(g) for g in grads[:, i]], [float(r) for r in lrs]) for i in range(3)]
-    np.testing.assert_allclose(walk(rule, w, grads, lrs)[-1], expected, rtol=1e-10)
+    np.testing.assert_allclose(run_updates(rule, w, grads, lrs)[-1], expected, rtol=1e-10)
 
 
-def test_lars_and_lamb_over_two_tensors_as_the_papers_write_them() -> None:
+def test_lars_and_lamb_match_their_papers() -> None:
     rng = np.random.default_rng(4)
     w, grads, parts = rng.normal(size=7), rng.normal(size=(12, 7)), (slice(0, 4), slice(4, 7))
     segments = (Seg("a/W", 0, 4, (2, 2)), Seg("b/W", 4, 7, (3, 1)))
@@ -176,8 +176,8 @@ def test_lars_and_lamb_over_two_tensors_as_the_papers_write_them() -> None:
             by_lars[at] -= 0.5 * velocity[at]
             r = m[at] / (1 - 0.9**t) / (np.sqrt(v[at] / (1 - 0.999**t)) + 1e-6) + 0.1 * by_lamb[at]
             by_lamb[at] -= 0.05 * np.linalg.norm(by_lamb[at]) / np.linalg.norm(r) * r
-    np.testing.assert_allclose(walk(lars, w, grads, segments=segments)[-1], by_lars, rtol=1e-12)
-    np.testing.assert_allclose(walk(lamb, w, grads, segments=segments)[-1], by_lamb, rtol=1e-12)
+    np.testing.assert_allclose(run_updates(lars, w, grads, segments=segments)[-1], by_lars, rtol=1e-12)
+    np.testing.assert_allclose(run_updates(lamb, w, grads, segments=segments)[-1], by_lamb, rtol=1e-12)
 
 
 @pytest.mark.parametrize(
@@ -191,13 +191,13 @@ def test_lars_and_lamb_over_two_tensors_as_the_papers_write_them() -> None:
 def test_excluded_tensors_have_trust_ratio_1(rule: Rule, base: Rule) -> None:
     rng = np.random.default_rng(5)
     w, grads, vector = rng.normal(size=5), rng.normal(size=(4, 5)), (Seg("norm/gamma", 0, 5, (5,)),)
-    np.testing.assert_allclose(walk(rule, w, grads, segments=vector), walk(base, w, grads), rtol=1e-12)
+    np.testing.assert_allclose(run_updates(rule, w, grads, segments=vector), run_updates(base, w, grads), rtol=1e-12)
 
 
 @pytest.mark.parametrize("rule", [LARS(0.1, 0.0, weight_decay=0.0), LAMB(0.1, weight_decay=0.0)], ids=["lars", "lamb"])
 def test_trust_ratio_is_1_where_a_norm_is_0(rule: Rule) -> None:
-    np.testing.assert_allclose(walk(rule, [0.0, 0.0], [[1.0, -1.0]])[-1], [-0.1, 0.1], rtol=1e-5)
-    np.testing.assert_array_equal(walk(rule, [1.0, 2.0], [[0.0, 0.0]])[-1], [1.0, 2.0])
+    np.testing.assert_allclose(run_updates(rule, [0.0, 0.0], [[1.0, -1.0]])[-1], [-0.1, 0.1], rtol=1e-5)
+    np.testing.assert_array_equal(run_updates(rule, [1.0, 2.0], [[0.0, 0.0]])[-1], [1.0, 2.0])
 
 
 TORCH = [
@@ -227,7 +227,7 @@ def test_torch_agrees_over_20_updates(rule: Rule, name: str, arguments: Any) -> 
         theirs.step()
         path.append(p.detach().numpy().copy())
     rtol = 1e-7 if name == "NAdam" else 1e-10  # it keeps its product of momenta in float32
-    np.testing.assert_allclose(walk(rule, w, grads), path, rtol=rtol)
+    np.testing.assert_allclose(run_updates(rule, w, grads), path, rtol=rtol)
 
 
 SEGMENTS = (
@@ -264,7 +264,7 @@ def with_(rule: Rule, **changes: Any) -> Rule:
     ids=str,
 )
 @pytest.mark.parametrize("rule", DECAYING, ids=ids(DECAYING))
-def test_decay_leaves_excluded_weights_bit_unchanged(rule: Rule, options: dict[str, Any], decays: Any) -> None:
+def test_weight_decay_skips_excluded_weights(rule: Rule, options: dict[str, Any], decays: Any) -> None:
     """With no gradient decay is all that moves a weight."""
     w = np.linspace(1, 2, 9).astype(np.float32)
     after, rule = w.copy(), with_(rule, **options)
@@ -276,19 +276,23 @@ def test_decay_leaves_excluded_weights_bit_unchanged(rule: Rule, options: dict[s
 @pytest.mark.parametrize("rule", DECAYING, ids=ids(DECAYING))
 def test_no_decay_without_weight_decay(rule: Rule) -> None:
     w = np.linspace(1, 2, 9)
-    path = walk(with_(rule, weight_decay=0.0), w, np.zeros((3, 9)), segments=SEGMENTS)
+    path = run_updates(with_(rule, weight_decay=0.0), w, np.zeros((3, 9)), segments=SEGMENTS)
     np.testing.assert_array_equal(path, [w, w, w])
 
 
 def test_without_segments_everything_decays() -> None:
-    np.testing.assert_allclose(walk(SGD(0.1, weight_decay=1.0), [1.0, 2.0], [[0, 0]], segments=())[-1], [0.9, 1.8])
+    np.testing.assert_allclose(
+        run_updates(SGD(0.1, weight_decay=1.0), [1.0, 2.0], [[0, 0]], segments=())[-1], [0.9, 1.8]
+    )
 
 
-def test_segments_of_buffers_behind_the_vector_are_ignored() -> None:
+def test_trailing_buffer_segments_are_ignored() -> None:
     segments = (*SEGMENTS, Seg("norm/mean", 9, 12, (3,)))
     for rule in DECAYING:
         args = np.linspace(1, 2, 9), np.ones((3, 9))
-        np.testing.assert_array_equal(walk(rule, *args, segments=segments), walk(rule, *args, segments=SEGMENTS))
+        np.testing.assert_array_equal(
+            run_updates(rule, *args, segments=segments), run_updates(rule, *args, segments=SEGMENTS)
+        )
 
 
 RULES = [
@@ -305,7 +309,7 @@ RULES = [
 
 
 @pytest.mark.parametrize("rule", RULES, ids=ids(RULES))
-def test_block_ends_do_not_show(rule: Rule) -> None:
+def test_block_boundaries_do_not_affect_the_update(rule: Rule) -> None:
     """Equal weights with equal gradients stay equal over several blocks and a short last one."""
     if not isinstance(rule, ElementwiseRule):
         rule = with_(rule, exclude=("*",))
@@ -321,15 +325,15 @@ def test_block_ends_do_not_show(rule: Rule) -> None:
 @pytest.mark.parametrize("rule", RULES, ids=ids(RULES))
 def test_a_numpy_rate_does_not_promote_float32(rule: Rule) -> None:
     w = np.ones(4, np.float32)
-    twin, grad = w.copy(), np.full(4, 0.3, np.float32)
+    reference, grad = w.copy(), np.full(4, 0.3, np.float32)
     rule.step(w, grad.copy(), rule.init(w), 0.1, matrix(4))
-    rule.step(twin, grad.copy(), rule.init(w), np.float64(0.1), matrix(4))
-    np.testing.assert_array_equal(w, twin)
+    rule.step(reference, grad.copy(), rule.init(w), np.float64(0.1), matrix(4))
+    np.testing.assert_array_equal(w, reference)
     assert type(with_(rule, lr=np.float64(0.1)).lr) is float
 
 
 @pytest.mark.parametrize("rule", RULES, ids=ids(RULES))
-def test_an_update_takes_no_memory_worth_mentioning(rule: Rule) -> None:
+def test_update_allocates_little_memory(rule: Rule) -> None:
     n = 40 * BLOCK
     w, g = np.ones(n, np.float32), np.ones(n, np.float32)
     state = rule.init(w)
@@ -353,7 +357,7 @@ def test_centered_rmsprop_survives_a_gradient_that_never_changes() -> None:
     assert np.isfinite(w).all()
 
 
-def test_slots_carry_the_papers_names() -> None:
+def test_state_vectors_have_standard_names() -> None:
     names = {repr(rule): sorted(rule.init(np.ones(2))) for rule in (SGD(), *RULES)}
     assert list(names.values()) == [
         ["t"],
@@ -390,21 +394,21 @@ def test_slots_carry_the_papers_names() -> None:
         (lambda: LAMB(exclude=(1,)), "exclude must be a tuple of patterns"),
     ],
 )
-def test_wrong_settings_are_refused(make: Callable[[], Any], message: str) -> None:
+def test_invalid_hyperparameters_are_rejected(make: Callable[[], Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         make()
 
 
-def test_lr_comes_first() -> None:
+def test_lr_is_the_first_positional_argument() -> None:
     for kind in (SGD, AdaGrad, RMSProp, Adam, AdamW, Nadam, LARS, LAMB):
         assert issubclass(kind, Optimizer)
         assert next(iter(kind.__dataclass_fields__)) == "lr"
         assert kind(0.25).lr == 0.25
 
 
-def test_tensors_fill_the_gaps_and_runs_join_neighbours() -> None:
+def test_spans_cover_gaps_and_merge_with_equal_neighbors() -> None:
     segments = (Seg("a", 1, 3, (2, 1)), Seg("b", 3, 5, (2,)), Seg("c", 5, 6, (1,)), Seg("d", 6, 6, (0, 2)))
-    spans = list(tensors(8, segments, lambda s: len(s.shape) == 1))
+    spans = list(iter_tensor_spans(8, segments, lambda s: len(s.shape) == 1))
     assert spans == [
         Span(0, 1, False),
         Span(1, 3, False),
@@ -413,16 +417,16 @@ def test_tensors_fill_the_gaps_and_runs_join_neighbours() -> None:
         Span(6, 6, False),
         Span(6, 8, False),
     ]
-    assert list(runs(spans)) == [Span(0, 3, False), Span(3, 6, True), Span(6, 8, False)]
-    assert list(tensors(0, (), bool)) == []
+    assert list(merge_spans(spans)) == [Span(0, 3, False), Span(3, 6, True), Span(6, 8, False)]
+    assert list(iter_tensor_spans(0, (), bool)) == []
 
 
 @pytest.mark.parametrize("n", [0, 1, BLOCK - 1, BLOCK, BLOCK + 1, 3 * BLOCK + 5])
-def test_norm(n: int) -> None:
+def test_norm_matches_the_formula(n: int) -> None:
     assert norm(np.full(n, 2.0, np.float32)) == pytest.approx(2 * math.sqrt(n), rel=1e-12)
 
 
-def test_rates_go_by_name() -> None:
+def test_rate_multipliers_apply_by_parameter_name() -> None:
     """A parameter whose rate has a factor moves as under an optimizer with that rate, decay included."""
     segments = (Seg("a/W", 0, 4, (2, 2)), Seg("b/W", 4, 8, (2, 2)), Seg("b/b", 8, 10, (2,)))
     rng = np.random.default_rng(0)
@@ -439,5 +443,5 @@ def test_rates_go_by_name() -> None:
     np.testing.assert_allclose(mixed[:4], moved(0.1, {})[:4], rtol=1e-12)
     np.testing.assert_array_equal(mixed[4:8], moved(0.01, {})[4:8])
     np.testing.assert_array_equal(mixed[8:], start[8:])
-    with pytest.raises(ValueError, match="factors of the rate are numbers >= 0"):
+    with pytest.raises(ValueError, match="multipliers must be finite numbers >= 0"):
         AdamW(rates={"a": -1.0})

@@ -19,7 +19,7 @@ H, B, RATE = np.array([1.0, 4.0]), np.array([0.0, 1.0]), 0.1
 
 
 def local_steps(x: float, steps: int) -> Any:
-    """Where both workers get to from x."""
+    """Return both workers' weights after their local steps from x."""
     xs = np.full(2, x)
     for _ in range(steps):
         xs -= RATE * H * (xs - B)
@@ -52,7 +52,7 @@ def test_updates_are_in_place_and_keep_the_dtype(case: OuterCase, dtype: Any) ->
 
 
 @each
-def test_where_workers_agree_nothing_moves(case: OuterCase) -> None:
+def test_weights_are_unchanged_if_the_average_equals_them(case: OuterCase) -> None:
     params = np.arange(5.0)
     case.optimizer.step(params, np.arange(5.0), case.optimizer.init(params), 0.1, 3)
     assert params.tolist() == [0, 1, 2, 3, 4]
@@ -103,7 +103,7 @@ def formula(outer: OuterOptimizer, x: float, means: Any, lr: float, workers: int
 
 
 @each
-def test_rules_are_those_of_the_papers(case: OuterCase) -> None:
+def test_updates_match_the_papers(case: OuterCase) -> None:
     means = np.random.default_rng(1).standard_normal(6)
     params, seen = np.array([0.7]), []
     state = case.optimizer.init(params)
@@ -113,7 +113,7 @@ def test_rules_are_those_of_the_papers(case: OuterCase) -> None:
     np.testing.assert_allclose(seen, formula(case.optimizer, 0.7, means, 0.05, 5), rtol=1e-12)
 
 
-def test_bmuf_momentum_restores_what_the_mean_takes_away() -> None:
+def test_bmuf_momentum_undoes_the_division_by_workers() -> None:
     """P workers that all move by d in each round: in the long run the weights move by P d."""
     outer, params = optim.BMUF(), np.zeros(1)
     state = outer.init(params)
@@ -136,7 +136,7 @@ def test_diloco_is_sgd_with_nesterov_momentum_on_the_delta() -> None:
         np.testing.assert_allclose(params, other, rtol=1e-10)
 
 
-def test_slowmo_momentum_outlives_a_change_of_rate() -> None:
+def test_slowmo_momentum_adapts_to_a_learning_rate_change() -> None:
     outer, params = optim.SlowMo(beta=0.5), np.zeros(1)
     state = outer.init(params)
     outer.step(params, np.array([-1.0]), state, 0.1, 2)  # the mean gradient was 10
@@ -153,7 +153,7 @@ def pull_together(elastic: Elastic, xs: Any, centre: Any) -> None:
 
 
 @pytest.mark.parametrize("elastic", [Elastic(), Elastic(alpha=0.2)], ids=["default", "alpha"])
-def test_without_gradients_the_sum_stays_and_all_averaged(elastic: Elastic) -> None:
+def test_elastic_averaging_preserves_the_sum_and_reaches_consensus(elastic: Elastic) -> None:
     rng = np.random.default_rng(5)
     xs, centre = rng.standard_normal((4, 7)), rng.standard_normal(7)
     whole = xs.sum(axis=0) + centre
@@ -163,7 +163,7 @@ def test_without_gradients_the_sum_stays_and_all_averaged(elastic: Elastic) -> N
     np.testing.assert_allclose(np.vstack([xs, centre]), np.tile(whole / 5, (5, 1)), atol=1e-12)
 
 
-def test_elastic_moves_are_those_of_the_paper() -> None:
+def test_elastic_update_matches_the_paper() -> None:
     xs, centre = np.array([[1.0], [4.0]]), np.array([2.0])
     pull_together(Elastic(alpha=0.25), xs, centre)
     assert xs.tolist() == [[1.25], [3.5]]
@@ -186,12 +186,12 @@ def test_elastic_fixed_point_on_two_quadratics() -> None:
     np.testing.assert_allclose([*xs[:, 0], centre[0]], expected, atol=1e-10)
 
 
-def test_an_unstable_elastic_is_refused() -> None:
+def test_unstable_elastic_alpha_is_rejected() -> None:
     Elastic(alpha=0.39).pull(np.zeros(1), np.zeros(1), 4)
     with pytest.raises(ValueError, match=r"alpha \* \(workers \+ 1\) must be below 2; got 4 workers"):
         Elastic(alpha=0.4).pull(np.zeros(1), np.zeros(1), 4)
     xs, centre = np.array([[1.0], [2.0], [0.5], [0.0]]), np.zeros(1)
-    for _ in range(400):  # what the limit keeps out
+    for _ in range(400):  # the rejected setting really diverges
         pulls = 0.41 * (xs - centre)
         xs, centre = xs - pulls, centre + pulls.sum(axis=0)
     assert np.abs(centre).max() > 100
@@ -210,7 +210,7 @@ def test_an_unstable_elastic_is_refused() -> None:
         (Elastic, {"alpha": 1.0}, r"Elastic\(alpha=1.0\): alpha must be a number in \(0, 1\)"),
     ],
 )
-def test_fields_have_limits(cls: Any, fields: dict[str, float], message: str) -> None:
+def test_invalid_hyperparameters_are_rejected(cls: Any, fields: dict[str, float], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         cls(**fields)
 
@@ -220,7 +220,7 @@ def test_pickles_and_compares_by_value(case: OuterCase) -> None:
     assert pickle.loads(pickle.dumps(case.optimizer)) == case.optimizer
 
 
-def test_every_outer_optimizer_has_a_row_and_a_name() -> None:
+def test_every_outer_optimizer_is_catalogued_and_registered() -> None:
     rows = {type(case.optimizer) for case in OUTER}
     assert rows == set(optim.OUTER.values())
     assert {cls.__name__ for cls in rows} <= set(optim.__all__)

@@ -1,4 +1,4 @@
-"""Schedules against formulas, hand-computed sequences, and torch."""
+"""Test the schedules against formulas, worked examples and PyTorch."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ def factors(schedule: Schedule, total: int, per_epoch: int = 1) -> list[float]:
     return [schedule.factor(step, per_epoch, total, state) for step in range(total)]
 
 
-def watch(schedule: Schedule, figures: list[float], state: dict[str, Any] | None = None) -> list[float]:
-    """The factor after each epoch's figure."""
+def watch(schedule: Schedule, metrics: list[float], state: dict[str, Any] | None = None) -> list[float]:
+    """Feed one metric value per epoch and return the factor after each."""
     state, seen = schedule.init() if state is None else state, []
-    for figure in figures:
+    for figure in metrics:
         schedule.observe(state, {"loss": 0.0, "val_loss": figure})
         seen.append(schedule.factor(0, 1, 10, state))
     return seen
@@ -44,7 +44,7 @@ def watch(schedule: Schedule, figures: list[float], state: dict[str, Any] | None
     ],
     ids=repr,
 )
-def test_by_formula(schedule: Schedule, per_epoch: int, expected: Any) -> None:
+def test_factors_match_the_formulas(schedule: Schedule, per_epoch: int, expected: Any) -> None:
     assert factors(schedule, 6, per_epoch) == pytest.approx(expected, rel=1e-12)
 
 
@@ -64,7 +64,7 @@ def test_by_formula(schedule: Schedule, per_epoch: int, expected: Any) -> None:
     ],
     ids=lambda value: None if callable(value) else repr(value),
 )
-def test_torch_agrees(schedule: Schedule, name: str, arguments: Any, total: int) -> None:
+def test_factors_match_torch(schedule: Schedule, name: str, arguments: Any, total: int) -> None:
     torch = pytest.importorskip("torch")
     sgd = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=1.0)
     theirs, expected = getattr(torch.optim.lr_scheduler, name)(sgd, **arguments(total)), []
@@ -83,7 +83,7 @@ def one_cycle(total: int, peak: float, pct: float, div: float, final: float) -> 
 @pytest.mark.parametrize(
     "schedule", [Cosine(), Polynomial(), OneCycle(pct=1.0), WarmUp(steps=1, then=Cosine())], ids=repr
 )
-def test_a_run_of_one_step_takes_it_at_full_rate(schedule: Schedule) -> None:
+def test_single_step_run_uses_the_full_rate(schedule: Schedule) -> None:
     assert factors(schedule, 1) == [1.0]
 
 
@@ -97,7 +97,7 @@ def test_a_run_of_one_step_takes_it_at_full_rate(schedule: Schedule) -> None:
     ],
     ids=repr,
 )
-def test_past_the_end_the_last_value_stays(schedule: Schedule, last: float) -> None:
+def test_factor_is_constant_past_the_last_step(schedule: Schedule, last: float) -> None:
     assert [schedule.factor(step, 2, 8, {}) for step in (8, 9, 100)] == pytest.approx([last] * 3)
 
 
@@ -125,21 +125,21 @@ EIGHTH = math.cos(math.pi / 4) / 2
     ],
     ids=repr,
 )
-def test_warm_up(schedule: Schedule, per_epoch: int, expected: Any) -> None:
+def test_warm_up_precedes_the_wrapped_schedule(schedule: Schedule, per_epoch: int, expected: Any) -> None:
     assert factors(schedule, 8, per_epoch) == pytest.approx(expected, rel=1e-12)
 
 
-def test_warm_up_of_a_base_rate() -> None:
+def test_warm_up_reaches_the_base_rate_linearly() -> None:
     lrs = [0.1 * f for f in factors(WarmUp(steps=5), 6)]
     assert lrs == pytest.approx([0.02, 0.04, 0.06, 0.08, 0.1, 0.1])
 
 
 @pytest.mark.parametrize(
-    ("schedule", "figures", "expected"),
+    ("schedule", "metrics", "expected"),
     [
         (OnPlateau(gamma=0.5, patience=2), [3, 2, 2, 2, 2, 2, 1], [1, 1, 1, 0.5, 0.5, 0.25, 0.25]),
         (OnPlateau(gamma=0.5, patience=1), [0.5, 0.6, 0.7], [1, 0.5, 0.25]),
-        (OnPlateau(gamma=0.5, patience=2), [1, 2, 0.9, 2, 0.8, 2], [1] * 6),  # only figures in a row count
+        (OnPlateau(gamma=0.5, patience=2), [1, 2, 0.9, 2, 0.8, 2], [1] * 6),  # only metrics in a row count
         (OnPlateau(gamma=0.5, patience=1, min_factor=0.3), [1, 1, 1, 1], [1, 0.5, 0.3, 0.3]),
         (OnPlateau(gamma=0.5, patience=1, mode="max"), [1, 2, 1, 3, 3], [1, 1, 0.5, 0.5, 0.25]),
         (OnPlateau(gamma=0.5, patience=1, min_delta=0.1), [1, 0.95, 0.85], [1, 0.5, 0.5]),
@@ -150,11 +150,13 @@ def test_warm_up_of_a_base_rate() -> None:
     ],
     ids=repr,
 )
-def test_on_plateau(schedule: Schedule, figures: list[float], expected: Any) -> None:
-    assert watch(schedule, figures) == pytest.approx(expected)
+def test_on_plateau_reduces_the_rate_after_patience_epochs(
+    schedule: Schedule, metrics: list[float], expected: Any
+) -> None:
+    assert watch(schedule, metrics) == pytest.approx(expected)
 
 
-def test_on_plateau_watches_one_figure_and_an_epoch_without_it_counts_neither_way() -> None:
+def test_on_plateau_ignores_epochs_without_its_metric() -> None:
     schedule = OnPlateau("val_accuracy", "max", gamma=0.5, patience=1)
     state = schedule.init()
     for logs in ({"val_accuracy": 0.9, "val_loss": 1}, {"val_loss": 2}, {"val_loss": 3}):
@@ -165,16 +167,16 @@ def test_on_plateau_watches_one_figure_and_an_epoch_without_it_counts_neither_wa
 
 
 def test_on_plateau_resumes_from_json() -> None:
-    schedule, figures = OnPlateau(gamma=0.3, patience=3), [1, 0.7, 0.9, 0.8, 0.71, 0.6, math.nan, 2, 3]
-    whole = watch(schedule, figures)
-    for cut in range(len(figures)):
+    schedule, metrics = OnPlateau(gamma=0.3, patience=3), [1, 0.7, 0.9, 0.8, 0.71, 0.6, math.nan, 2, 3]
+    whole = watch(schedule, metrics)
+    for cut in range(len(metrics)):
         state = schedule.init()
-        first = watch(schedule, figures[:cut], state)
+        first = watch(schedule, metrics[:cut], state)
         resumed = json.loads(json.dumps(state, allow_nan=False))
-        assert first + watch(schedule, figures[cut:], resumed) == whole
+        assert first + watch(schedule, metrics[cut:], resumed) == whole
 
 
-def test_warm_up_multiplies_the_state_of_what_follows() -> None:
+def test_warm_up_scales_a_stateful_schedule() -> None:
     schedule = WarmUp(steps=4, then=OnPlateau(gamma=0.5, patience=1))
     state = schedule.init()
     schedule.observe(state, {"val_loss": 1})
@@ -185,7 +187,7 @@ def test_warm_up_multiplies_the_state_of_what_follows() -> None:
 @pytest.mark.parametrize(
     "schedule", [ConstantRate(), StepDecay(), MultiStep(), Cosine(), Polynomial(), OneCycle()], ids=repr
 )
-def test_functions_of_the_step_remember_nothing(schedule: Schedule) -> None:
+def test_step_based_schedules_have_no_state(schedule: Schedule) -> None:
     state = schedule.init()
     before = schedule.factor(3, 2, 20, state)
     schedule.observe(state, {"val_loss": 1.0})
@@ -199,21 +201,21 @@ def test_functions_of_the_step_remember_nothing(schedule: Schedule) -> None:
         (lambda: StepDecay(every=0), r"StepDecay\(every=0\): every must be an integer in \[1, inf\)"),
         (lambda: StepDecay(every=1.5), "every=1.5"),
         (lambda: StepDecay(gamma=0), "gamma must be a number in"),
-        (lambda: MultiStep((3, 2)), "each later"),
-        (lambda: MultiStep((2, 2)), "each later"),
-        (lambda: MultiStep((0, 2)), "from 1 on"),
-        (lambda: MultiStep((0.5,)), "from 1 on"),
+        (lambda: MultiStep((3, 2)), "increasing"),
+        (lambda: MultiStep((2, 2)), "increasing"),
+        (lambda: MultiStep((0, 2)), "integers >= 1"),
+        (lambda: MultiStep((0.5,)), "integers >= 1"),
         (lambda: Cosine(1.5), r"min_factor must be a number in \[0, 1\]"),
         (lambda: Polynomial(power=0), "power must be"),
         (lambda: OneCycle(pct=1.1), "pct must be"),
         (lambda: OneCycle(div=0.5), "div must be"),
         (lambda: OnPlateau(gamma=1.0), r"gamma must be a number in \(0, 1\)"),
         (lambda: OnPlateau(patience=0), "patience must be an integer"),
-        (lambda: OnPlateau(mode="best"), 'mode must be "min" or "max"'),
+        (lambda: OnPlateau(mode="best"), "mode must be one of"),
         (lambda: WarmUp(steps=-1), "steps must be an integer"),
-        (lambda: WarmUp(steps=5, epochs=1), "give one of the two"),
+        (lambda: WarmUp(steps=5, epochs=1), "not both"),
     ],
 )
-def test_wrong_settings_are_refused(make: Callable[[], Any], message: str) -> None:
+def test_invalid_hyperparameters_are_rejected(make: Callable[[], Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         make()

@@ -1,4 +1,4 @@
-"""python -m sparkdl simulate, from its arguments to its table, picture and errors."""
+"""Tests for the `sparkdl simulate` command."""
 
 from __future__ import annotations
 
@@ -11,12 +11,13 @@ from typing import Any
 
 import pytest
 
-from sparkdl.__main__ import main, sizes
+from sparkdl.__main__ import main
+from sparkdl.cli.command import sizes
 from sparkdl.comm.compress import TopK
 from sparkdl.comm.cost import COSTS, LinkCost
 from sparkdl.config import load
 from sparkdl.errors import DataError
-from sparkdl.planner.local_step import measured_step
+from sparkdl.planner.local_step import StepTime, measure_step
 from sparkdl.planner.scaling import ScalingRow, scaling_rows, table
 from sparkdl.planner.task import planned_task
 from sparkdl.simulate import Cluster, Compute, simulate
@@ -25,14 +26,14 @@ from tests import catalogue
 
 ROOT = Path(__file__).resolve().parents[3]
 CONF = str(ROOT / "conf" / "digits-allreduce.toml")
-TOLD = ["--set", 'data.classes=["0","1","2","3","4","5","6","7","8","9"]', "--set", "simulate.compute_s=0.1"]
+FIXED_COMPUTE = ["--set", 'data.classes=["0","1","2","3","4","5","6","7","8","9"]', "--set", "simulate.compute_s=0.1"]
 NBYTES = 4 * (9 * 16 + 16 + 9 * 16 * 32 + 32 + 2 * 2 * 32 * 64 + 64 + 64 * 10 + 10)  # weights of the network in CONF
 
 
 def rows(capsys: pytest.CaptureFixture[str], *args: str) -> list[dict[str, float]]:
     assert main(["simulate", *args, "--json"]) == 0
-    found: list[dict[str, float]] = json.loads(capsys.readouterr().out)
-    return found
+    result: list[dict[str, float]] = json.loads(capsys.readouterr().out)
+    return result
 
 
 @pytest.mark.parametrize(
@@ -45,12 +46,12 @@ def rows(capsys: pytest.CaptureFixture[str], *args: str) -> list[dict[str, float
         ("4..16:4,1", [1, 4, 8, 12, 16]),
     ],
 )
-def test_sizes(text: str, expected: list[int]) -> None:
+def test_worker_count_ranges_are_parsed(text: str, expected: list[int]) -> None:
     assert sizes(text) == expected
 
 
 @pytest.mark.parametrize("text", ["", "0", "eight", "8..4", "1..9:0", "70000", "8,,9", "-3", "1:2"])
-def test_sizes_that_are_none(text: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_worker_counts_are_rejected(text: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(argparse.ArgumentTypeError, match="takes numbers of workers"):
         sizes(text)
     with pytest.raises(SystemExit) as error:
@@ -59,10 +60,10 @@ def test_sizes_that_are_none(text: str, capsys: pytest.CaptureFixture[str]) -> N
     assert "takes numbers of workers from 1 to 65,536" in capsys.readouterr().err
 
 
-def test_a_ring_by_its_formula(capsys: pytest.CaptureFixture[str]) -> None:
+def test_ring_step_time_matches_the_formula(capsys: pytest.CaptureFixture[str]) -> None:
     ring = ["--set", "strategy.algorithm=ring", "--set", "strategy.bucket_mb=0", "--set", "simulate.gbit_s=1"]
     link = LinkCost(50e-6, 8e-9, 1e-10)
-    for row in rows(capsys, CONF, *TOLD, *ring, "--workers", "1,8,64"):
+    for row in rows(capsys, CONF, *FIXED_COMPUTE, *ring, "--workers", "1,8,64"):
         size = int(row["workers"])
         step_s = 0.1 + COSTS["ring"](size, NBYTES, link, 1)
         assert row["steps_per_s"] == pytest.approx(1 / step_s, rel=0.01)
@@ -72,63 +73,65 @@ def test_a_ring_by_its_formula(capsys: pytest.CaptureFixture[str]) -> None:
         assert (row["staleness_mean"], row["staleness_max"]) == (0, 0)
 
 
-def test_rows_of_a_step_make_the_minibatch_grow(capsys: pytest.CaptureFixture[str]) -> None:
-    one, many = rows(capsys, CONF, *TOLD, "--workers", "1,16", "--set", "simulate.rows=32")
+def test_fixed_rows_per_worker_scale_the_global_batch(capsys: pytest.CaptureFixture[str]) -> None:
+    one, many = rows(capsys, CONF, *FIXED_COMPUTE, "--workers", "1,16", "--set", "simulate.rows=32")
     assert one["samples_per_s"] == pytest.approx(320)
     assert many["samples_per_s"] == pytest.approx(16 * 32 * many["steps_per_s"])
     assert many["efficiency"] == pytest.approx(many["samples_per_s"] / 16 / one["samples_per_s"])
 
 
-def test_more_workers_than_virtual_ones_wait(capsys: pytest.CaptureFixture[str]) -> None:
-    """A virtual worker cannot be shared out."""
-    few, many = rows(capsys, CONF, *TOLD, "--workers", "4,16", "--set", "training.virtual_workers=4")
+def test_workers_beyond_virtual_workers_are_idle(capsys: pytest.CaptureFixture[str]) -> None:
+    few, many = rows(capsys, CONF, *FIXED_COMPUTE, "--workers", "4,16", "--set", "training.virtual_workers=4")
     assert many["steps_per_s"] == few["steps_per_s"]
     assert many["efficiency"] == pytest.approx(few["efficiency"] / 4)
 
 
-def test_links_from_a_file_come_before_those_of_the_section(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_link_file_overrides_the_simulate_section(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     path = tmp_path / "links.toml"
     path.write_text("[between]\nalpha_us = 1000\ngbit_s = 1\n[within]\nalpha_us = 1\ngbit_s = 100\n")
     slow = ["--set", f"simulate.link_file={path}"]
     ring = ["--set", "strategy.algorithm=ring", "--set", "strategy.bucket_mb=0", "--workers", "8"]
-    (apart,) = rows(capsys, CONF, *TOLD, *ring, *slow)
-    (together,) = rows(capsys, CONF, *TOLD, *ring, *slow, "--set", "simulate.per_host=8")
+    (apart,) = rows(capsys, CONF, *FIXED_COMPUTE, *ring, *slow)
+    (together,) = rows(capsys, CONF, *FIXED_COMPUTE, *ring, *slow, "--set", "simulate.per_host=8")
     expected = 0.1 + COSTS["ring"](8, NBYTES, LinkCost(1e-3, 8e-9, 1e-10), 1)
     assert 1 / apart["steps_per_s"] == pytest.approx(expected, rel=0.01)
     assert 1 / together["steps_per_s"] == pytest.approx(0.1, rel=0.01)
 
 
-def test_the_local_step_is_measured_for_its_share(capsys: pytest.CaptureFixture[str]) -> None:
-    """More rows take longer; a lone worker is as efficient as it is."""
-    measured = [arg.replace("compute_s=0.1", "compute_s=0") for arg in TOLD]
+def test_compute_time_follows_the_per_worker_batch(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    timings = {size: StepTime(0.01 + 0.001 * size) for size in (1, 1024)}
+    monkeypatch.setattr("sparkdl.planner.conditions.measure_batch_sizes", lambda task: timings)
+    measured = [arg.replace("compute_s=0.1", "compute_s=0") for arg in FIXED_COMPUTE]
     one, many = rows(capsys, CONF, *measured, "--workers", "1,64", "--set", "training.batch_size=1024")
-    assert one["local_step_s"] > 4 * many["local_step_s"] > 0
+    assert (one["local_step_s"], many["local_step_s"]) == pytest.approx((1.034, 0.026))
     assert one["efficiency"] == pytest.approx(1, rel=1e-6)
     assert many["efficiency"] < 1
     assert many["samples_per_s"] == pytest.approx(1024 * many["steps_per_s"])
 
 
 @pytest.mark.parametrize("schedule", ["on_plateau", "cosine", "one_cycle"])
-def test_a_step_is_measured_whatever_the_schedule_remembers(schedule: str) -> None:
+def test_step_can_be_measured_with_a_stateful_schedule(schedule: str) -> None:
     task = planned_task(load(ROOT / "conf" / "wine.toml", [f"schedule.name={schedule}"]))
-    assert measured_step(task, 4).update_s > 0
+    assert measure_step(task, 4).update_s > 0
 
 
 @pytest.mark.parametrize("name", ["digits", "wine"])
-def test_the_network_is_what_training_would_build(name: str) -> None:
+def test_model_shape_is_inferred_from_the_data(name: str) -> None:
     """From the data, read here: 10 classes of digits, 3 cultivars of wine with 13 features."""
     config = load(ROOT / "conf" / f"{name}.toml")
     task = planned_task(config)
     model = task.model
     assert (model.in_shape, model.out_shape) == {"digits": ((8, 8, 1), (10,)), "wine": ((13,), (3,))}[name]
-    step = measured_step(task, 4)
+    step = measure_step(task, 4)
     assert step.gradient_s > 0
     assert step.update_s > 0
     assert step.layers.keys() == {child.name for child in model.net.children(model.in_shape)}
     assert sum(step.layers.values()) == pytest.approx(step.gradient_s)
 
 
-def test_networks_of_values_and_of_tokens(tmp_path: Path) -> None:
+def test_regression_and_token_models_can_be_simulated(tmp_path: Path) -> None:
     text = """
         [data]
         train = "none"
@@ -148,16 +151,16 @@ def test_networks_of_values_and_of_tokens(tmp_path: Path) -> None:
     config = load(path)
     task = planned_task(config)
     assert task.model.out_shape == (10,)
-    assert measured_step(task, 3).gradient_s > 0
+    assert measure_step(task, 3).gradient_s > 0
 
 
-def test_data_that_are_not_there_need_not_be(capsys: pytest.CaptureFixture[str]) -> None:
+def test_data_is_not_needed_if_shape_and_classes_are_given(capsys: pytest.CaptureFixture[str]) -> None:
     conf = str(ROOT / "conf" / "mnist.toml")
-    with pytest.raises(DataError, match=r"With data\.shape and data\.classes it is not read"):
+    with pytest.raises(DataError, match=r"Set data\.shape and data\.classes to skip reading it"):
         planned_task(load(conf, ["data.train=nowhere"]))
     assert main(["simulate", conf, "--workers=2", "--set", "data.train=nowhere"]) == 3
-    assert capsys.readouterr().err.startswith("error: data.train says what the network must be, but ")
-    assert len(rows(capsys, conf, *TOLD, "--workers=2", "--set", "data.train=nowhere")) == 1
+    assert capsys.readouterr().err.startswith("error: Cannot infer the model's shape from data.train: ")
+    assert len(rows(capsys, conf, *FIXED_COMPUTE, "--workers=2", "--set", "data.train=nowhere")) == 1
 
 
 # ---- several configurations, a table, a picture
@@ -165,7 +168,7 @@ def test_data_that_are_not_there_need_not_be(capsys: pytest.CaptureFixture[str])
 
 def test_several_configurations_in_one_table(capsys: pytest.CaptureFixture[str]) -> None:
     confs = [str(ROOT / "conf" / f"digits{mode}.toml") for mode in ("", "-allreduce", "-averaging", "-gossip")]
-    assert main(["simulate", *confs, *TOLD, "--workers", "2,8"]) == 0
+    assert main(["simulate", *confs, *FIXED_COMPUTE, "--workers", "2,8"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) == 1 + 4 * 2
     heads = ["workers", "steps/s", "samples/s", "MB/step", "staleness", "waiting", "efficiency"]
@@ -173,33 +176,46 @@ def test_several_configurations_in_one_table(capsys: pytest.CaptureFixture[str])
     assert lines[3].startswith("digits-allreduce        2  ")
     assert re.search(r"8 +[\d.]+ +[\d.]+ +[\d.]+ +1.5 / 3 +0% +[\d.]+%  #+$", lines[6])
     same = [confs[0], str(Path(confs[0]).parent / ".." / "conf" / "digits.toml")]
-    assert main(["simulate", *same, *TOLD, "--workers=2"]) == 0
+    assert main(["simulate", *same, *FIXED_COMPUTE, "--workers=2"]) == 0
     assert [line.split()[0] for line in capsys.readouterr().out.splitlines()[1:]] == same
 
 
-def test_a_table_of_one_configuration_names_none() -> None:
+def test_single_configuration_has_no_name_column() -> None:
     row = ScalingRow("a", 8, 0.1, 9.5, 12_345.6, 0.951, 0.02, 3.5, 7, 0.049)
     first, second = table([row]).splitlines()
     assert first == "workers  steps/s  samples/s  MB/step  staleness  waiting  efficiency"
     assert second == "      8      9.5     12,346     0.02    3.5 / 7       5%       95.1%  ###################"
-    assert table([row._replace(efficiency=40.0)]).endswith("#" * 30)  # a bar ends somewhere
+    assert table([row._replace(efficiency=40.0)]).endswith("#" * 30)  # the bar length is capped
 
 
 @pytest.mark.parametrize("form", ["png", "svg"])
-def test_the_picture(tmp_path: Path, form: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_plot_is_written(tmp_path: Path, form: str, capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("matplotlib")
     from sparkdl.planner.plot import plot
 
     path = tmp_path / f"plot.{form}"
     other = str(ROOT / "conf" / "digits-gossip.toml")
     assert (
-        main(["simulate", CONF, other, *TOLD, "--workers", "1..64", "--plot", str(path), "--set", "simulate.steps=2"])
+        main(
+            [
+                "simulate",
+                CONF,
+                other,
+                *FIXED_COMPUTE,
+                "--workers",
+                "1..64",
+                "--plot",
+                str(path),
+                "--set",
+                "simulate.steps=2",
+            ]
+        )
         == 0
     )
     assert path.read_bytes().startswith({"png": b"\x89PNG", "svg": b"<?xml"}[form])
     assert capsys.readouterr().out.endswith(f"plot: {path}\n")
-    found = [ScalingRow(name, n, 0.1, 9.0, 64.0 * n, 0.9, 0.1, 0, 0, 0) for name in "ab" for n in (1, 8, 64)]
-    fig = plot(found)
+    result = [ScalingRow(name, n, 0.1, 9.0, 64.0 * n, 0.9, 0.1, 0, 0, 0) for name in "ab" for n in (1, 8, 64)]
+    fig = plot(result)
     left, right = fig.axes
     for ax in (left, right):
         assert (ax.get_xscale(), ax.get_xlabel()) == ("log", "workers")
@@ -209,14 +225,14 @@ def test_the_picture(tmp_path: Path, form: str, capsys: pytest.CaptureFixture[st
     assert right.lines[0].get_ydata().tolist() == [90.0, 90.0, 90.0]
 
 
-def test_without_matplotlib_there_is_a_table_and_a_word(
+def test_missing_matplotlib_still_prints_the_table(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setitem(sys.modules, "matplotlib", None)
-    assert main(["simulate", CONF, *TOLD, "--workers=2", "--plot", "x.png"]) == 1
+    assert main(["simulate", CONF, *FIXED_COMPUTE, "--workers=2", "--plot", "x.png"]) == 1
     said = capsys.readouterr()
     assert "workers  steps/s" in said.out
-    assert said.err == ("error: --plot needs matplotlib: pip install 'sparkdl-train[plot]'. The table does without.\n")
+    assert said.err == ("error: Plotting requires matplotlib: pip install 'sparkdl-train[plot]'.\n")
 
 
 @pytest.mark.parametrize(
@@ -230,11 +246,15 @@ def test_without_matplotlib_there_is_a_table_and_a_word(
         ),
         ([CONF, "--set", "simulate.cv=-1"], 2, f"error: {CONF}: simulate.cv must be a number >= 0; got -1.\n"),
         ([CONF, "--set", "simulate.link_file=no.json"], 2, "no.json: cannot be read: No such file or directory.\n"),
-        ([CONF, *TOLD, "--plot", "/nowhere/x.png"], 1, "the picture cannot be written"),
-        ([CONF, *TOLD, "--set", "strategy.algorithm=hierarchical", "--set", "simulate.steps=0"], 2, "simulate.steps"),
+        ([CONF, *FIXED_COMPUTE, "--plot", "/nowhere/x.png"], 1, "The plot cannot be written"),
+        (
+            [CONF, *FIXED_COMPUTE, "--set", "strategy.algorithm=hierarchical", "--set", "simulate.steps=0"],
+            2,
+            "simulate.steps",
+        ),
     ],
 )
-def test_mistakes_are_told_in_one_line(
+def test_errors_are_reported_in_one_line(
     args: list[str], code: int, message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     if "--plot" in args:
@@ -248,7 +268,7 @@ def test_mistakes_are_told_in_one_line(
     assert "Traceback" not in said
 
 
-def test_no_command_is_told_what_there_is(capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_command_prints_the_available_commands(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as error:
         main([])
     assert error.value.code == 2
@@ -265,12 +285,12 @@ def test_every_strategy_can_be_simulated(case: Any) -> None:
         mode = case.strategy.simulated(workers)
         report = simulate(mode, Cluster(workers), Compute(0.1), 4e6, steps=8, slots=2)
         assert 0 < report.throughput.efficiency <= 1.0001
-        # Through others even one worker sends, in one memory nobody.
+        # A single worker still sends to a driver or server. Hogwild workers never send.
         elsewhere = any(how in repr(mode) for how in ("ThroughDriver", "colocated=False", "SharedMemory"))
         assert elsewhere or (report.throughput.sent_bytes > 0) is (workers > 1)
 
 
-def test_what_strategies_say() -> None:
+def test_strategies_map_to_their_simulated_counterparts() -> None:
     from sparkdl import simulate as modes
 
     assert AllReduce("ring", bucket_mb=2).simulated(8) == modes.SimulatedAllReduce("ring", 2 << 20)
@@ -285,7 +305,7 @@ def test_what_strategies_say() -> None:
     assert Gossip(period=3, listen=7).simulated(8) == modes.SimulatedGossip(Gossip().topology, 3, listen=7)
 
 
-def test_rows_come_as_they_are_asked_for() -> None:
-    config = load(CONF, [arg for arg in TOLD if arg != "--set"])
-    found = list(scaling_rows("x", config, [2, 4]))
-    assert [(row.name, row.workers) for row in found] == [("x", 2), ("x", 4)]
+def test_results_follow_the_requested_worker_counts() -> None:
+    config = load(CONF, [arg for arg in FIXED_COMPUTE if arg != "--set"])
+    result = list(scaling_rows("x", config, [2, 4]))
+    assert [(row.name, row.workers) for row in result] == [("x", 2), ("x", 4)]

@@ -1,4 +1,4 @@
-"""Simulates workers of one host that update the same weights in shared memory."""
+"""Simulation of Hogwild, in which the workers of one host update shared weights."""
 
 from __future__ import annotations
 
@@ -6,21 +6,24 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from sparkdl.simulate.setting import Setting, SimulatedMode, SimulatedOutcome
+from sparkdl.simulate.base import SimulatedMode, SimulatedOutcome, SimulationInputs
 
 __all__ = ["SimulatedSharedMemory"]
 
 
 @dataclass(frozen=True)
 class SimulatedSharedMemory(SimulatedMode):
-    """No worker sends or waits. An update's staleness is the number of others written since its weights were read."""
+    """Simulated Hogwild training, without communication or waiting.
 
-    def run(self, setting: Setting) -> SimulatedOutcome:
+    An update's staleness is the number of updates written since its worker read the weights.
+    """
+
+    def run(self, setting: SimulationInputs) -> SimulatedOutcome:
         ends = setting.draw(setting.steps).cumsum(axis=0)
         starts = np.vstack([np.zeros(setting.cluster.workers), ends[:-1]])
         written = np.sort(ends, axis=None)
         behind = np.searchsorted(written, ends) - np.searchsorted(written, starts, side="right")
-        # All workers are busy until the first has done all of its steps.
+        # Count only the period in which all workers are still running.
         counted = behind[ends <= ends[-1].min()]
         rate = float((setting.steps / ends[-1]).sum())
         return SimulatedOutcome(rate, 1.0, 0.0, counted, 0.0)

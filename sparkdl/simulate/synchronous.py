@@ -1,4 +1,4 @@
-"""Simulated synchronous modes: all workers wait for each other between local steps."""
+"""Simulation of the synchronous strategies: allreduce, model averaging and tree aggregation."""
 
 from __future__ import annotations
 
@@ -10,22 +10,25 @@ import numpy as np
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, NATURAL, NON_NEGATIVE, POSITIVE
-from sparkdl.simulate.buckets import BACKWARD, BucketedSum, fastest
+from sparkdl.simulate.base import SimulatedMode, SimulatedOutcome, SimulationInputs
+from sparkdl.simulate.buckets import BACKWARD_FRACTION, BucketedSum, tune_bucket_size
 from sparkdl.simulate.collective import Collective
 from sparkdl.simulate.exchange import SCALARS_BYTES, reduction_steps, synchronous_outcome
-from sparkdl.simulate.setting import Setting, SimulatedMode, SimulatedOutcome
 
 __all__ = ["SimulatedAllReduce", "SimulatedAveraging", "SimulatedThroughDriver"]
 
-BROADCAST_BLOCK_BYTES = 4 << 20  # of Spark
+BROADCAST_BLOCK_BYTES = 4 << 20  # Spark's default broadcast block size
 
 
 @dataclass(frozen=True)
 class SimulatedAllReduce(SimulatedMode):
-    """Gradients are summed after every step; all workers wait for the slowest.
+    """Simulated data parallelism with a gradient allreduce after every step.
 
-    They are sent in buckets of `bucket_bytes` while the backward pass, two thirds of the local step, still runs. 0: all
-    are sent at its end, as are compressed ones. None: the best of the sizes that the strategy tries.
+    Args:
+        algorithm: The allreduce algorithm's name.
+        bucket_bytes: Size of the buckets that overlap the backward pass, which is two thirds of a step. 0 disables the
+            overlap, and None picks the best size.
+        compressor: The gradient compressor. Compression disables the overlap.
     """
 
     algorithm: str = "ring"
@@ -36,22 +39,26 @@ class SimulatedAllReduce(SimulatedMode):
         super().__post_init__()
         if self.bucket_bytes is not None and not self.bucket_bytes >= 0:
             raise InvalidValueError(
-                f"AllReduce(bucket_bytes={self.bucket_bytes!r}): it must be a number >= 0, or None."
+                f"SimulatedAllReduce(bucket_bytes={self.bucket_bytes!r}): bucket_bytes must be a number >= 0, or None."
             )
 
-    def run(self, setting: Setting) -> SimulatedOutcome:
+    def run(self, setting: SimulationInputs) -> SimulatedOutcome:
         if not isinstance(self.compressor, Uncompressed) or setting.cluster.workers == 1:
             return synchronous_outcome(setting, reduction_steps(setting, self.algorithm, self.compressor), 1)
         if self.bucket_bytes is None:
-            return fastest(setting, lambda nbytes: replace(self, bucket_bytes=nbytes)).run(setting)
-        return _overlapped(setting, BucketedSum.of(setting, self.algorithm, self.bucket_bytes))
+            return tune_bucket_size(setting, lambda nbytes: replace(self, bucket_bytes=nbytes)).run(setting)
+        return _simulate_overlap(setting, BucketedSum.of(setting, self.algorithm, self.bucket_bytes))
 
 
 @dataclass(frozen=True)
 class SimulatedAveraging(SimulatedMode):
-    """Weights are averaged every `period` local steps, after an exchange of the workers' shares.
+    """Simulated model averaging. Staleness counts the local steps since the last averaging round.
 
-    slots: average the optimizer's too. Staleness counts the steps since the last round.
+    Args:
+        period: Local steps between rounds.
+        algorithm: The allreduce algorithm's name.
+        compressor: The compressor for the exchanged vectors.
+        slots: Also average the optimizer state.
     """
 
     period: int = field(default=8, metadata=COUNT)
@@ -59,7 +66,7 @@ class SimulatedAveraging(SimulatedMode):
     compressor: Compressor = field(default_factory=Uncompressed)
     slots: bool = False
 
-    def run(self, setting: Setting) -> SimulatedOutcome:
+    def run(self, setting: SimulationInputs) -> SimulatedOutcome:
         cluster, nbytes = setting.cluster, setting.nbytes
         shares = Collective(self.algorithm, cluster, SCALARS_BYTES)
         slots = [Collective(self.algorithm, cluster, nbytes)] * (setting.slots if self.slots else 0)
@@ -70,12 +77,18 @@ class SimulatedAveraging(SimulatedMode):
 
 @dataclass(frozen=True)
 class SimulatedThroughDriver(SimulatedMode):
-    """Every `period` local steps are one Spark job: weights go out, sums come together in a tree of `depth` levels.
+    """Simulated training in which each round is a Spark job: a broadcast and a tree aggregation.
 
-    The weights reach the hosts by a pipeline of blocks of 4 MiB: l (alpha + b beta) + (n - b) beta, l = ceil(log2(1 +
-    hosts)), b the shorter of a block and the weights. Each level of the tree is a stage, which takes `stage_s` to start
-    and in which a node takes in ceil(P^(1/depth)) vectors in turn, each in alpha + n (beta + 1 / bytes_per_s). Depth 0
-    is the best one. With `slots` the optimizer's vectors go both ways as well.
+    Broadcasting n bytes takes l (alpha + b beta) + (n - b) beta, with l = ceil(log2(1 + hosts)) and b = min(n, 4 MiB).
+    Each tree level is a stage in which a node receives ceil(workers^(1/depth)) vectors, each in alpha + n (beta + 1 /
+    bytes_per_s).
+
+    Args:
+        stage_s: Scheduling overhead of one Spark stage, in seconds.
+        bytes_per_s: Rate at which a node deserializes and adds vectors.
+        period: Local steps per job.
+        depth: Depth of the aggregation tree. 0 picks the fastest.
+        slots: Also send the optimizer state in both directions.
     """
 
     stage_s: float = field(metadata=NON_NEGATIVE)
@@ -84,7 +97,7 @@ class SimulatedThroughDriver(SimulatedMode):
     depth: int = field(default=0, metadata=NATURAL)
     slots: bool = False
 
-    def run(self, setting: Setting) -> SimulatedOutcome:
+    def run(self, setting: SimulationInputs) -> SimulatedOutcome:
         if self.slots:
             setting = setting._replace(nbytes=setting.nbytes + setting.slots * setting.trainable * setting.itemsize)
         size, n, link, period = setting.cluster.workers, setting.nbytes, setting.cluster.link, self.period
@@ -103,26 +116,26 @@ class SimulatedThroughDriver(SimulatedMode):
         waiting_s = float((slowest - seconds.mean(axis=1)).mean()) / period
         return SimulatedOutcome(size * rounds * period, total, sent, np.arange(period), waiting_s)
 
-    def _reduction_s(self, depth: int, setting: Setting) -> float:
+    def _reduction_s(self, depth: int, setting: SimulationInputs) -> float:
         link, size = setting.cluster.link, setting.cluster.workers
-        fan_in = max(min(2, size), _root(size, depth))
+        fan_in = max(min(2, size), _min_fan_in(size, depth))
         vector_s = link.alpha + setting.nbytes * (link.beta + 1 / self.bytes_per_s)
         return depth * (self.stage_s + fan_in * vector_s)
 
 
-def _overlapped(setting: Setting, reduction: BucketedSum) -> SimulatedOutcome:
-    """Buckets are reduced as the backward pass fills them."""
+def _simulate_overlap(setting: SimulationInputs, reduction: BucketedSum) -> SimulatedOutcome:
+    """Simulate training in which gradient buckets are reduced during the backward pass."""
     size = setting.cluster.workers
     clocks, waited = np.zeros(size), 0.0
     for seconds in setting.draw(setting.steps):
         ends = clocks + seconds
         waited += float(ends.max() - ends.mean())
-        clocks = reduction.finish(ends, seconds * BACKWARD)
+        clocks = reduction.finish(ends, seconds * BACKWARD_FRACTION)
     return SimulatedOutcome(
         size * setting.steps, float(clocks.max()), reduction.sent_bytes, np.zeros(1), waited / setting.steps
     )
 
 
-def _root(size: int, depth: int) -> int:
-    """The fewest children of a node in a tree of `depth` levels with `size` leaves."""
+def _min_fan_in(size: int, depth: int) -> int:
+    """Return the smallest fan-in with which a tree of `depth` levels has `size` leaves."""
     return next(k for k in range(1, size + 1) if k**depth >= size)

@@ -1,0 +1,58 @@
+"""Measure how long the first training step on a fresh host waits for kernel compilation.
+
+    python bench/first_use.py
+
+Each network runs in two new processes: one with an empty kernel cache, and one with the cache that the first filled.
+Times are CPU seconds and include importing numba.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import subprocess
+import sys
+import tempfile
+import time
+
+import numpy as np
+
+from sparkdl import nn
+from sparkdl._text import format_table
+from sparkdl.compiled import kernel_status
+from sparkdl.nn.zoo import ZOO
+from sparkdl.optim import Adam
+
+SHAPES = {"mlp": (16,), "cnn": (8, 8, 1), "resnet20": (32, 32, 3), "mobilenet_v1": (32, 32, 3)}
+BATCH_SIZE, CLASSES = 32, 10
+
+
+def run_first_step(name: str) -> None:
+    """Print the CPU time of one training step, the number of kernels that it loaded, and a hash of the new weights."""
+    shape, rng, optimizer = SHAPES[name], np.random.default_rng(0), Adam()
+    model = nn.Model(ZOO[name](shape, CLASSES), nn.SoftmaxCrossEntropy(), shape)
+    params, size = model.init(rng, np.float32), model.layout.num_trainable
+    x, y = rng.standard_normal((BATCH_SIZE, *shape), np.float32), rng.integers(CLASSES, size=BATCH_SIZE)
+    grad, start = np.zeros_like(params), time.process_time()
+    model.accumulate(params, grad, x, y, None, nn.Ctx(train=True, rng=rng))
+    optimizer.step(params[:size], grad[:size], optimizer.init(params[:size]), optimizer.lr, ())
+    print(f"{time.process_time() - start:.1f}", kernel_status().loaded, hashlib.sha256(params.tobytes()).hexdigest())
+
+
+def main() -> None:
+    """Print one table row per network."""
+    rows = [("network", "kernels", "empty cache (s)", "filled cache (s)", "identical weights")]
+    for name in SHAPES:
+        with tempfile.TemporaryDirectory() as cache:
+            command = [sys.executable, __file__, name]
+            env = os.environ | {"NUMBA_CACHE_DIR": cache, "OPENBLAS_NUM_THREADS": "1"}
+            cold, warm = (subprocess.check_output(command, env=env, text=True).split() for _ in range(2))
+        rows.append((name, cold[1], cold[0], warm[0], str(cold[2] == warm[2])))
+    print(format_table(rows))
+
+
+if __name__ == "__main__":
+    if sys.argv[1:]:
+        run_first_step(sys.argv[1])
+    else:
+        main()

@@ -1,0 +1,79 @@
+"""Prediction of whether compression reduces network traffic."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import NamedTuple
+
+from sparkdl.comm.compress.base import Compressor, Route, Segment
+from sparkdl.comm.schedules import cuts
+
+__all__ = ["BreakEven", "break_even"]
+
+
+class BreakEven(NamedTuple):
+    """The predicted traffic per rank and step, with and without compression.
+
+    Attributes:
+        sent: Bytes with compression.
+        dense: Bytes of an uncompressed ring allreduce.
+        warning: A message for the user if compression increases the traffic, otherwise None.
+    """
+
+    sent: float
+    dense: float
+    warning: str | None
+
+    @property
+    def ratio(self) -> float:
+        """Compressed bytes divided by uncompressed bytes, or 1 if there is nothing to send."""
+        return self.sent / self.dense if self.dense else 1.0
+
+
+def break_even(
+    compressor: Compressor,
+    size: int,
+    itemsize: int,
+    ranks: int,
+    segments: Sequence[Segment] = (),
+    route: Route | None = None,
+) -> BreakEven:
+    """Predict the traffic of `compressed_allreduce` and compare it with an uncompressed ring.
+
+    Among P ranks, a message of m bytes costs (P - 1) m if it is allgathered and 2 (P - 1) / P m otherwise. Top-k
+    therefore only saves traffic at ratios below 1 / P.
+
+    Args:
+        compressor: The compressor.
+        size: Number of elements in the vector.
+        itemsize: Bytes per element.
+        ranks: Number of ranks.
+        segments: The position and shape of each tensor in the vector.
+        route: An exchange method to assume instead of `compressor.route`.
+
+    Returns:
+        Both byte counts, and a warning if compression sends more.
+    """
+    route = route or compressor.route
+    dense = 2 * (ranks - 1) / ranks * size * itemsize
+    if route == "gather":
+        sent = float((ranks - 1) * compressor.nbytes(size, itemsize, segments))
+    elif route == "two_phase":
+        chunks = [b - a for a, b in pairwise(cuts(size, ranks))]
+        sent = 2 * (ranks - 1) / ranks * sum(compressor.nbytes(chunk, itemsize) for chunk in chunks)
+    else:
+        sent = 2 * (ranks - 1) / ranks * compressor.nbytes(size, itemsize, segments)
+    return BreakEven(sent, dense, _format_warning(compressor, route, sent, dense, ranks) if sent > dense else None)
+
+
+def _format_warning(compressor: Compressor, route: Route, sent: float, dense: float, ranks: int) -> str:
+    summary = (
+        f"{compressor} sends {sent:,.0f} bytes per rank and step among {ranks} ranks, versus {dense:,.0f} uncompressed"
+    )
+    if route == "gather":
+        return (
+            f"{summary}: its messages are allgathered, so traffic grows with the rank count. Lower the ratio or the "
+            "levels, or use a compressor whose traffic does not grow: power_sgd, random_k, one_bit, int8, fp16."
+        )
+    return f"{summary}. Use fewer bits or a lower rank, or turn compression off."

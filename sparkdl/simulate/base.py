@@ -1,0 +1,100 @@
+"""The interface of simulated strategies, with their input and output types."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.comm.compress import Segment
+from sparkdl.fields import check_fields
+from sparkdl.simulate.cluster import Cluster, Compute
+
+__all__ = ["Passes", "SimulatedMode", "SimulatedOutcome", "SimulationInputs"]
+
+
+class SimulationInputs(NamedTuple):
+    """The inputs of one simulation. See `simulate` for the meaning of the fields."""
+
+    cluster: Cluster
+    compute: Compute
+    nbytes: float
+    steps: int
+    rng: np.random.Generator
+    itemsize: int = 4
+    segments: Sequence[Segment] = ()
+    slots: int = 0
+
+    @property
+    def trainable(self) -> int:
+        """The number of trainable parameters. Only these are compressed."""
+        return self.segments[-1].stop if self.segments else round(self.nbytes / self.itemsize)
+
+    def draw(self, steps: int) -> Array:
+        """Sample compute times in seconds, shape (steps, workers)."""
+        return self.compute.draw(self.rng, self.cluster.workers, steps)
+
+
+class SimulatedOutcome(NamedTuple):
+    """The raw result of one simulation.
+
+    Attributes:
+        worker_steps: Total local steps of all workers.
+        seconds: The time that those steps took.
+        sent_bytes: Mean bytes sent per worker and local step.
+        staleness: For each update, the number of updates that its weights had missed.
+        waiting_s: Mean time per local step that a worker waited for others.
+    """
+
+    worker_steps: float
+    seconds: float
+    sent_bytes: float
+    staleness: Array
+    waiting_s: float
+
+
+class Passes(NamedTuple):
+    """The compute that one worker performs per update.
+
+    Attributes:
+        rows: Samples per forward and backward pass.
+        number: Number of passes, in units of the whole network.
+        updated: Fraction of the parameters that this worker's optimizer updates.
+    """
+
+    rows: float
+    number: float = 1.0
+    updated: float = 1.0
+
+
+class SimulatedMode(ABC):
+    """Base class of simulated training strategies. Subclasses are frozen dataclasses."""
+
+    def __post_init__(self) -> None:
+        check_fields(self)
+
+    @abstractmethod
+    def run(self, setting: SimulationInputs) -> SimulatedOutcome:
+        """Simulate the strategy.
+
+        Args:
+            setting: The cluster, compute times, model size and number of steps.
+
+        Returns:
+            The elapsed time, traffic and staleness.
+        """
+
+    def passes(self, workers: int, rows: float) -> Passes:
+        """Describe one worker's compute per update.
+
+        Args:
+            workers: Number of workers.
+            rows: The global batch size divided by `workers`.
+
+        Returns:
+            The size and number of the worker's forward and backward passes.
+        """
+        return Passes(rows)

@@ -1,0 +1,48 @@
+"""Tests for the per-rank record of kernel implementations that the driver collects."""
+
+from __future__ import annotations
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+import sparkdl
+from sparkdl.compiled import KernelStatus
+from sparkdl.strategies import STRATEGIES
+from sparkdl.train import Callback, Run
+
+
+class RecordKernels(Callback):
+    def end(self, run: Run) -> None:
+        assert run.workers is not None
+        self.ranks = [status for status in run.workers.kernels if status is not None]
+
+
+def fit_and_record(strategy: str, *, processes: bool = False) -> list[KernelStatus]:
+    x, callback = np.random.default_rng(0).standard_normal((64, 4)), RecordKernels()
+    sparkdl.fit(
+        pa.table({"x": x.tolist(), "y": x.argmax(axis=1)}),
+        {"name": "mlp", "hidden": [8]},
+        sparkdl.DataSpec(features=("x",), label="y"),
+        training=sparkdl.Training(epochs=1),
+        strategy=STRATEGIES[strategy](),
+        callbacks=[callback],
+        workers=2,
+        backend="processes" if processes else "threads",
+    )
+    return callback.ranks
+
+
+@pytest.mark.parametrize("strategy", ["allreduce", "tree_aggregate", "model_averaging", "parameter_server"])
+def test_every_rank_reports_compiled_kernels(strategy: str) -> None:
+    assert [(status.path, status.loaded > 0) for status in fit_and_record(strategy)] == [("compiled", True)] * 2
+
+
+@pytest.mark.long
+def test_driver_warns_once_if_workers_cannot_compile(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert fit_and_record("allreduce")[0].path == "compiled"  # the driver decides before the environment changes
+    monkeypatch.setenv("NUMBA_DISABLE_JIT", "1")
+    assert [status.path for status in fit_and_record("allreduce", processes=True)] == ["numpy"] * 2
+    assert caplog.text.count("uses the slower NumPy kernels: NUMBA_DISABLE_JIT is set. Remove it") == 1
