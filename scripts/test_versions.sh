@@ -19,14 +19,14 @@ find_python() { # VERSION: print an interpreter from the PATH or pyenv, or else 
 }
 
 run_environment() { # NAME [PYTEST ARGUMENT...]
-  local name=$1 version constraints extras=iceberg,image,onnx,plot python
+  local name=$1 version constraints python
   shift
   if [ "$name" = oldest ]; then
     version=${OLDEST_PYTHON:-3.10}
     constraints=$(cat scripts/oldest-constraints.txt)
   else
-    version=${NEWEST_PYTHON:-3.14} extras=$extras,delta # the lowest allowed deltalake needs Python 3.11
-    constraints=$(grep -vE '^(pyspark|py4j|deltalake)==' constraints.txt; grep ^deltalake scripts/oldest-constraints.txt)
+    version=${NEWEST_PYTHON:-3.14}
+    constraints=$(grep -vE '^(pyspark|py4j)==' constraints.txt)
   fi
   local venv=$PWD/.venv-$name-$version
   if ! "$venv/bin/python" -m pip --version >/dev/null 2>&1; then
@@ -35,7 +35,7 @@ run_environment() { # NAME [PYTEST ARGUMENT...]
   fi
   echo "$constraints" >"$venv/constraints.txt"
   DIST_EXTRA_CONFIG=$PWD/scripts/wheels.cfg "$venv/bin/python" -m pip install -qq --no-compile --upgrade \
-    --disable-pip-version-check --prefer-binary -c "$venv/constraints.txt" -e ".[$extras]" \
+    --disable-pip-version-check --prefer-binary -c "$venv/constraints.txt" -e '.[delta,iceberg,image,onnx,plot]' \
     pyspark obstore pyiceberg-core flask flask-cors hypothesis 'moto[s3]' onnxruntime pytest pytest-timeout scipy
   "$venv/bin/python" -c 'import platform, pyspark; print("Python", platform.python_version(), "Spark", pyspark.__version__)'
   # Old PySpark leaves sockets to the garbage collector, and calls deprecated functions of its own dependencies.
@@ -47,7 +47,7 @@ run_environment() { # NAME [PYTEST ARGUMENT...]
 
 pids=''
 for name in ${ENVIRONMENTS:-oldest newest}; do
-  (run_environment "$name" "$@" 2>&1 | sed "s/^/[$name] /") &
+  (run_environment "$name" "$@" 2>&1 | while IFS= read -r line; do echo "[$name] $line"; done) &
   pids="$pids $!"
 done
 status=0

@@ -449,12 +449,10 @@ class TestTimeouts:
     def test_rank_without_heartbeats_is_reported_gone(self) -> None:
         with Coordinator(identity(SIZE), options(2.0), MAX_BYTES) as driver, ExitStack() as stack:
             stack.enter_context(links(driver, 1, timeout_s=0.3)[0])
-            stack.enter_context(
-                Link.to(("127.0.0.1", driver.port), identity(1), options(60.0, connect_timeout_s=30.0))
-            )  # beats every 20 s
+            authenticate(stack.enter_context(socket.create_connection(("127.0.0.1", driver.port))), 1)
             rank, message = next_report(driver)
             assert (rank, message.kind, message.data["reason"]) == (1, GONE, "no heartbeat for 2 s")
-            assert driver.next(0.7) is None  # the other has nothing to say, but beats
+            assert driver.next(0.7) is None  # rank 0 is idle but sends heartbeats
 
     def test_closed_link_is_reported_gone(self, driver: Coordinator) -> None:
         (link,) = links(driver, 1)

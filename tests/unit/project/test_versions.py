@@ -86,7 +86,7 @@ for name in {[".".join(path.parts) for path in paths]}:
     try:
         __import__(name)
     except ImportError as error:
-        if not any(extra in str(error).lower() for extra in ("mlflow", "optuna", "tensorboard", "deltalake")):
+        if not any(extra in str(error).lower() for extra in ("mlflow", "optuna", "tensorboard")):
             raise
 """
     assert not (stderr := run_python(code)), stderr

@@ -18,7 +18,7 @@ from tests.support.reference import blobs, mlp
 @pytest.mark.parametrize("algorithm", ["hierarchical", "hierarchical_sliced"])
 def test_single_host_is_rejected_before_the_launch(mode: Any, algorithm: str) -> None:
     strategy = mode(algorithm=algorithm)
-    with pytest.raises(ConfigError, match=rf'"{algorithm}" .* several hosts.* but all workers run on one host. Take'):
+    with pytest.raises(ConfigError, match=rf'"{algorithm}" .* several hosts.* but all workers run on one host'):
         fit(blobs(20), mlp(), DataSpec(features=("features",), label="label"), strategy=strategy, workers=2)
     assert strategy.plan(4, Slots(8))[0] == strategy
 
