@@ -412,7 +412,7 @@ def test_transform_rejects_invalid_input(spark: SparkSession) -> None:
     with pytest.raises(DataError, match="is not in the data"):
         model.transform(spark.range(3).toDF("feature"))
     df = spark.createDataFrame(blobs(4)).withColumn("prediction", F.lit(1))
-    with pytest.raises(DataError, match="'prediction' is in the data already"):
+    with pytest.raises(DataError, match="'prediction' already exists"):
         model.transform(df)
 
 

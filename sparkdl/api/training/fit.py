@@ -173,7 +173,7 @@ def fit(
         Callbacks(display.callbacks).phase("reading the data")
         start = find_start(plan, weights, settings, None if config.recipe else training.epochs, runtime)
         options: dict[str, Any] = {"labels": start.labels(classes), "preprocess": start.preprocess(data_spec.dtype)}
-        options |= {"valid": valid, "workers": workers, "master": backend, "placement": placement}
+        options |= {"valid": valid, "workers": workers, "master": backend, "placement": placement, "info": start.known}
         with spooled(data, start.spec(data_spec), **options) as (shard_backend, shards):
             training_workers = len(placement(len(shards.handles)).readers)
             task, callbacks = config.task(shards.info, training_workers, start.net)

@@ -20,7 +20,7 @@ from sparkdl import nn, optim
 from sparkdl._compat import aliases, check_format_version, resolve_key, upgrade_keys
 from sparkdl._compat.deprecation import alias_arguments, alias_member
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
-from tests.support import releases
+from tests.support import api_snapshot, releases
 
 ignore_deprecations = pytest.mark.filterwarnings("ignore:.* is deprecated; use:DeprecationWarning")
 
@@ -35,7 +35,7 @@ def test_every_row_of_the_table_has_a_target():
         cls = pkgutil.resolve_name(path.rpartition(".")[0])
         assert hasattr(cls, new) or new in inspect.signature(cls).parameters or f"self.{new}" in inspect.getsource(cls)
     for path, renames in aliases.RENAMED_ARGUMENTS.items():
-        parameters = inspect.signature(pkgutil.resolve_name(path)).parameters
+        parameters = inspect.signature(api_snapshot.get_function(pkgutil.resolve_name(path))).parameters
         assert set(renames.values()) <= set(parameters), path
         assert not set(renames) & set(parameters), path
 

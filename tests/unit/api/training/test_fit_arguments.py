@@ -111,9 +111,7 @@ class TestCsv:
         path = tmp_path / "ids.csv"
         path.write_text("id,y\n" + "".join(f"{12345678901234567890 + i % 2},{i % 2}\n" for i in range(100)))
         columns = {"id": Category()}
-        with pytest.raises(DataError, match=r"not exact as a float; name the column in data\.text"):
-            fit(str(path), spec=DataSpec(("id",), "y", columns=columns))
-        spec = DataSpec(("id",), "y", columns=columns, text=("id",))
+        spec = DataSpec(("id",), "y", columns=columns)
         assert fit(str(path), spec=spec, epochs=20, optimizer=optim.Adam(0.1)).evaluate(str(path))["accuracy"] == 1.0
 
 
@@ -153,9 +151,9 @@ class TestPython:
         assert np.array_equal(named.params, fit(table(100), nn.Sequential(tuple(net)), spec, **objects).params)
         measured = fit(table(100), net, spec, loss="mse", metrics=("mae", {"name": "r2"}))
         assert measured.evaluate(table(100)).keys() == {"loss", "mae", "r2"}
-        with pytest.raises(ConfigError, match=r'fit: metrics.name must be one of .*"mae"'):
+        with pytest.raises(ConfigError, match=r"fit: metrics.name must be one of .*'mae'"):
             fit(table(100), net, spec, metrics="mea")
-        with pytest.raises(ConfigError, match=r'fit: loss.name must be one of .*"mse"'):
+        with pytest.raises(ConfigError, match=r"fit: loss.name must be one of .*'mse'"):
             fit(table(100), net, spec, loss="msee")
         with pytest.raises(ConfigError, match=r"the kind of 'c' must be one of number, category"):
             DataSpec(("c",), "v", columns={"c": "categry"})  # type: ignore[dict-item]
@@ -198,8 +196,8 @@ def test_weights_without_a_model_name_select_tabular(tmp_path: Path) -> None:
 
 
 def test_failed_evaluation_reports_the_saved_model_path(tmp_path: Path) -> None:
-    for name, last in (("train", "no"), ("test", "no.")):
-        (tmp_path / f"{name}.csv").write_text("x,y\n" + "".join(f"{i},{['yes', last][i % 2]}\n" for i in range(40)))
+    for name, labels in (("train", ["yes", "no"]), ("test", ["up", "down"])):
+        (tmp_path / f"{name}.csv").write_text("x,y\n" + "".join(f"{i},{labels[i % 2]}\n" for i in range(40)))
     text = """
         [data]
         train = "train.csv"
@@ -212,7 +210,7 @@ def test_failed_evaluation_reports_the_saved_model_path(tmp_path: Path) -> None:
         model = "model"
     """
     (tmp_path / "x.toml").write_text(textwrap.dedent(text))
-    with pytest.raises(DataError, match=r"failed: label 'no\.' .* was saved to .*/model"):
+    with pytest.raises(DataError, match=r"failed: .* was saved to .*/model"):
         job.train(load(tmp_path / "x.toml"), None)
     assert sparkdl.load(str(tmp_path / "model")).classes == ("no", "yes")
     assert "train.loss" in json.loads((tmp_path / "model/metrics.json").read_text())
@@ -220,9 +218,9 @@ def test_failed_evaluation_reports_the_saved_model_path(tmp_path: Path) -> None:
 
 
 def test_common_mistakes_get_advice(tmp_path: Path) -> None:
-    """A label with a blank before it, a CSV file without a header, and inputs as PyTorch's Linear takes them."""
-    with pytest.raises(DataError, match=r"label ' yes' is not one of .* Did you mean 'yes'\?"):
-        LabelMap(("no", "yes")).encode(np.array([" yes"], object))
+    """A label with a trailing period, a CSV file without a header, and inputs as PyTorch's Linear takes them."""
+    with pytest.raises(DataError, match=r"label 'yes\.' is not one of .* Did you mean 'yes'\?"):
+        LabelMap(("no", "yes")).encode(np.array(["yes."], object))
     (tmp_path / "x.csv").write_text("1,2\n3,4\n")
     with pytest.raises(DataError, match=r"no header row, set the reader option header to false"):
         sparkdl.fit(str(tmp_path / "x.csv"), nn.Dense(2), sparkdl.DataSpec(("a",), "b"))

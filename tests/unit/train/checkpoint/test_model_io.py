@@ -127,7 +127,7 @@ def save_edited(folder: Path, **changes: Any) -> str:
         ({"net": None}, r"cannot be read: model\.json has no 'net'"),
         ({"net": {"kind": "dance", "units": 3}}, "unknown kind 'dance'"),
         ({"loss": 3}, "loss must be"),
-        ({"metrics": ["acuracy"]}, "no metric 'acuracy'"),
+        ({"metrics": ["acuracy"]}, "got 'acuracy'"),
         (
             {"in_shape": [6]},
             r"another model: the network expects dense_0/W \(6, 4\), but the file has dense_0/W \(5, 4\)",
