@@ -224,7 +224,7 @@ def test_common_mistakes_get_advice(tmp_path: Path) -> None:
     (tmp_path / "x.csv").write_text("1,2\n3,4\n")
     with pytest.raises(DataError, match=r"no header row, set the reader option header to false"):
         sparkdl.fit(str(tmp_path / "x.csv"), nn.Dense(2), sparkdl.DataSpec(("a",), "b"))
-    with pytest.raises(ValueError, match=r"bias is True or False. .* as in Dense\(10\)"):
+    with pytest.raises(ValueError, match=r"bias must be True or False. .* as in Dense\(10\)"):
         nn.Dense(784, 10)  # type: ignore[arg-type]
 
 
