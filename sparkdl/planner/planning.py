@@ -201,7 +201,7 @@ def plan(
 
     Example:
         >>> _ = Path("plan.toml").write_text('''
-        ... data.synthetic = 640
+        ... data = {synthetic = 640, features = ["x"], label = "y"}
         ... model.name = "mlp"
         ... simulate.compute_s = 0.1
         ... ''')

@@ -221,7 +221,7 @@ def test_plot_is_written(tmp_path: Path, form: str, capsys: pytest.CaptureFixtur
         assert (ax.get_xscale(), ax.get_xlabel()) == ("log", "workers")
         assert [t.get_text() for t in ax.get_xticklabels()] == ["1", "8", "64"]
     assert (left.get_ylabel(), right.get_ylabel()) == ("samples / s", "efficiency (%)")
-    assert [t.get_text() for t in fig.legends[0].get_texts()] == ["a", "b", "efficiency 100 %"]
+    assert [t.get_text() for t in fig.legends[0].get_texts()] == ["a", "b", "linear scaling"]
     assert right.lines[0].get_ydata().tolist() == [90.0, 90.0, 90.0]
 
 
