@@ -56,7 +56,9 @@ class BlockedJobs:
                     since = time.monotonic()
                 elif time.monotonic() - since >= self._wait_s:
                     log.warning("cancelling a callback's Spark job %s", BLOCKED)
-                    self._context._jsc.sc().cancelJobsWithTag(self._tag, BLOCKED)
+                    scala = self._context._jsc.sc()
+                    for job in scala.statusTracker().getJobIdsForTag(self._tag):
+                        scala.cancelJob(job, BLOCKED)  # cancelJobsWithTag takes no reason in Spark 3.5
                     since = None
 
     def _is_deadlocked(self) -> bool:
