@@ -229,11 +229,8 @@ def plan(
         raise ConfigError(_explain_memory_shortage(task, memory_bytes, conditions.slots, parts))
     bottlenecks = find_bottlenecks(rows, shared=not config.simulate.compute_s)
     stages = {part.row.workers: part.stages for part in parts}
-    (chosen, best), samples, batches = (
-        _recommend(rows, conditions.slots),
-        _count_samples(config, data),
-        list[BatchRow](),
-    )
+    chosen, best = _recommend(rows, conditions.slots)
+    samples, batches = _count_samples(config, data), list[BatchRow]()
     if chosen != MODE and not config.simulate.compute_s:  # a fixed compute time cannot be scaled to larger batches
         recommended = replace(config, strategy=strategies[chosen])
         usable = [size for size in sizes if size <= (conditions.slots or size)]
