@@ -49,10 +49,11 @@ def collect(df: DataFrame, name: str) -> np.ndarray:
 
 @pytest.fixture(scope="module")
 def models(df: DataFrame) -> dict[str, Any]:
-    """Both estimators minimize the same convex objective. Their params spell the columns in another case."""
+    """Both estimators minimize the same convex objective. Column params use a different case than the data."""
     params: dict[str, Any] = {"featuresCol": "Features", "labelCol": "LABEL", "weightCol": "W", "tol": 1e-9}
     ours = NeuralNetworkClassifier(network=Dense(3), solver="l-bfgs", numWorkers=1, **params)
-    return {"mllib": LogisticRegression(maxIter=60, **params).fit(df), "sparkdl": ours.fit(df)}
+    theirs = LogisticRegression(maxIter=60, weightCol="w", tol=1e-9).fit(df)  # MLlib's fit needs exact names
+    return {"mllib": theirs.setFeaturesCol("Features"), "sparkdl": ours.fit(df)}
 
 
 @pytest.fixture(params=["mllib", "sparkdl"])
