@@ -134,7 +134,7 @@ def test_job_logs_test_metrics_and_registers_the_model(uri: str, tmp_path: Path)
     config = from_dict(
         {
             "data": {"train": "sizes.parquet", "test": "sizes.parquet", "features": SPEC.features, "label": "big"},
-            "training": {"epochs": 2, "batch_size": 20, "backend": "threads"},
+            "training": {"epochs": 2, "batch_size": 20, "master": "threads"},
             "tracking": {"mlflow": uri, "experiment": "nightly", "register": "size"},
         }
     )
