@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import posixpath
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -21,12 +20,14 @@ from sparkdl.cli.saving import METRICS, check_model, check_output, find_legacy_m
 from sparkdl.config import Config, DataConfig, TrackingConfig, to_dict
 from sparkdl.credentials import redact
 from sparkdl.data import DataFiles, DataInfo, synthetic
+from sparkdl.data.io.files import existing
 from sparkdl.data.io.options import detect_format
 from sparkdl.data.spark.files import read_files
 from sparkdl.data.spark.materialize import packing_of
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
 from sparkdl.errors import ConfigError, SparkdlError
 from sparkdl.nn import parameter_table, summary
+from sparkdl.storage.filesystems import is_remote
 from sparkdl.storage.records import write_json
 from sparkdl.tracking import MlflowRun, TensorBoard, Tracker
 from sparkdl.train import INTERRUPTED, Callback, HistoryFile, Progress, Task
@@ -44,8 +45,6 @@ __all__ = [
     "sources",
     "train",
 ]
-
-log = logging.getLogger(__name__)
 
 
 class JobOutcome(NamedTuple):
@@ -180,6 +179,8 @@ def read(
     An explicit `schema` replaces type detection and uses Spark's own parser.
     """
     if spark is None:
+        if not is_remote(path):
+            existing(path)  # report a missing test set before training
         return DataFiles(path, form, options or {})
     path = spark_path(path, spark)
     if schema is None:
@@ -213,7 +214,7 @@ def sources(data: DataConfig, spark: SparkSession | None, *, weights: str | None
 
     def open_split(path: str | None, like: Any = None) -> Any:
         if path is None or spark is None:
-            return path and DataFiles(path, data.format, data.options)
+            return path and read(None, path, data.format, data.options)
         path, columns = spark_path(path, spark), data.spec.read_columns
         return read_files(spark, path, data.format, data.options, spec=data.spec, info=info, like=like, columns=columns)
 

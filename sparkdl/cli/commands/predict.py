@@ -9,6 +9,7 @@ The second form scores one lake partition with the production model and replaces
 from __future__ import annotations
 
 import argparse
+import logging
 import posixpath
 from collections.abc import Sequence
 
@@ -24,6 +25,8 @@ from sparkdl.cli.command import (
     session,
 )
 from sparkdl.cli.predicting import Output, read_for, write
+
+log = logging.getLogger(__name__)
 
 FILE_FORMATS = {".csv": "csv", ".parquet": "parquet", ".jsonl": "json"}
 
@@ -97,7 +100,13 @@ def _score_files(args: argparse.Namespace) -> str:
     model = model.quantized() if args.int8 else model
     model = model.tolerant() if args.skip_invalid else model
     rows = read_for(model.data, spark, args.data, args.format, args.option)
-    write(model.transform(rows, args.prediction, args.probability), rows.columns, output)
+    scored = model.transform(rows, args.prediction, args.probability)
+    for column, fraction in model.measure_unseen(rows).items():
+        if fraction:
+            log.warning(
+                "column %r: %.3g%% of rows have a category that was not seen in training", column, 100 * fraction
+            )
+    write(scored, rows.columns, output)
     return f"predictions: {args.out}"
 
 

@@ -61,8 +61,8 @@ def run(args: argparse.Namespace) -> int:
 def _configure_from_data(args: argparse.Namespace) -> Config:
     """Build the configuration that `sparkdl init` would write, with the `--set` overrides applied."""
     # The features are not known yet, so overrides that refer to them must wait.
-    prefixes = ("training.", "output.", "data.train", "data.label", "data.format", "data.options")
-    prefixes += ("data.weight", "data.valid_column")
+    data_keys = ("train", "label", "format", "options", "weight", "valid_column")
+    prefixes = ("training.", "output.", *(f"data.{key}" for key in data_keys))
     overrides = [override for override in args.set if override.startswith(prefixes)]
     draft = load(None, overrides, defaults={"data": {"features": [""]}})
     spark = None if draft.training.master else session("sparkdl train", args.master)

@@ -122,11 +122,16 @@ def test_anew_is_a_deprecated_alias_of_from_scratch() -> None:
 
 @pytest.mark.versions
 @pytest.mark.usefixtures("spark")
-def test_train_evaluate_and_predict_agree_on_spark(frame: pd.DataFrame, tmp_path: Path) -> None:
-    frame[["x"]].assign(y=(frame["x"] > 0).astype(int)).to_csv("t.csv", index=False)
+def test_train_evaluate_and_predict_agree_on_spark(
+    frame: pd.DataFrame, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    rows = frame[["x"]].assign(city=["a", "b"] * 100, y=(frame["x"] > 0).astype(int))
+    rows.to_csv("t.csv", index=False)
     assert run("train --data t.csv --label y --output m --set model.hidden=16") == 0
+    rows.assign(city=["a", "b", "a", "new"] * 50).to_csv("t.csv", index=False)
     assert run(f"evaluate m {tmp_path}/t.csv --json metrics.json") == 0
     assert run(f"predict m {tmp_path}/t.csv {tmp_path}/out.csv") == 0
+    assert "'city': 25% of rows have a category that was not seen" in caplog.text
     scored = pd.read_csv("out.csv")
     accuracy = (scored["prediction"] == scored["y"]).mean()
     assert accuracy > 0.9
