@@ -166,7 +166,7 @@ def test_validation_types_must_match_training_types():
         aligned(mixed, resolve(DataSpec(("a", "b"), "y"), narrow))
     with pytest.raises(DataError, match="column 'x' is float32 in the validation data"):
         aligned(packing(pa.float64(), pa.int32()), train)
-    with pytest.raises(DataError, match="column 'y' is string in the validation data, that of the training data int64"):
+    with pytest.raises(DataError, match="column 'y' is string in the validation data but int64 in the training data"):
         aligned(packing(pa.int32(), pa.string()), train)
 
 

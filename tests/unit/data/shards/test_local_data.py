@@ -339,7 +339,7 @@ def test_shard_skew_from_duplicates_gives_a_warning(tmp_path, caplog):
     with caplog.at_level(logging.WARNING):
         spool(data, SPEC, 4, tmp_path).delete()
     assert "of 1,000 rows instead of about 250, because many rows are identical" in " ".join(caplog.messages)
-    assert "Name in data.key a column" in " ".join(caplog.messages)
+    assert "Set data.key to a column" in " ".join(caplog.messages)
     caplog.clear()
     with caplog.at_level(logging.WARNING):
         with spool(
