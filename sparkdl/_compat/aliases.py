@@ -119,6 +119,7 @@ MOVED_MODULES = {
     "sparkdl.distributed.wire": "sparkdl.distributed.protocol.wire",
     "sparkdl.distributed.work_queue": "sparkdl.distributed.worker.work_queue",
     "sparkdl.distributed.worker": "sparkdl.distributed.worker.main",
+    "sparkdl.free_memory": "sparkdl.resources",
     "sparkdl.lake.chart": "sparkdl.lake.report.charts",
     "sparkdl.lake.checks": "sparkdl.lake.validation.checks",
     "sparkdl.lake.comparison": "sparkdl.lake.promotion.scores",

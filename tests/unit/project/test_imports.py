@@ -39,7 +39,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "ops": set(),
     "nn": {"ops"},
     "optim": set(),
-    "data": set(),
+    "data": {"storage"},
     "comm": set(),
     "storage": set(),
     "simulate": {"comm"},
@@ -82,7 +82,7 @@ SHARED = {
 LIBRARIES = {
     "numpy": set(MAY_IMPORT) - {"errors", "fields", "resources"},
     "typing_extensions": set(MAY_IMPORT),
-    "pyarrow": {"versions", "storage", "data", "backends", "api", "cli", "ml", "lake", "tracking", "planner"},
+    "pyarrow": {"tuning", "versions", "storage", "data", "backends", "api", "cli", "ml", "lake", "tracking", "planner"},
     "safetensors": {"storage"},
     "threadpoolctl": {"compiled"},
     "tqdm": {"train"},
@@ -117,7 +117,7 @@ SPARK = tuple(
     )
 )
 # Strategies and their runtime use only the backend interface.
-CONTRACT = "sparkdl.backends.base"
+CONTRACT = {"sparkdl.backends.base", "sparkdl.backends.errors"}
 
 FUNCTION_LINES = 45
 LONGER: dict[str, str] = {}  # "path" or "path:function" -> why it may be
@@ -167,7 +167,7 @@ def violations(path: Path, name: str) -> Iterator[str]:
             # The top itself (`import sparkdl`) is for its version; its names would pull in the whole package.
             if other not in {own, *SHARED} and other not in MAY_IMPORT[own]:
                 yield place
-            if own in {"strategies", "distributed"} and other == "backends" and module != CONTRACT:
+            if own in {"strategies", "distributed"} and other == "backends" and module not in CONTRACT:
                 yield place
         elif top in {"pyspark", "py4j"}:
             if not name.startswith(SPARK):
