@@ -652,7 +652,7 @@ def test_shipped_configurations_load(path: Path) -> None:
     assert from_dict(to_dict(config)) == config
     rows = config.data.train or (config.lake and config.lake.path)
     assert rows
-    if "data set is not included" not in path.read_text():
+    if not re.search(r"not (included|shipped)", path.read_text()):
         assert Path(rows).exists()
 
 

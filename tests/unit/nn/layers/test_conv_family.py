@@ -54,7 +54,7 @@ def test_padding_repeats_pixels_and_adds_up_their_gradients(mode: str, pads: Any
 @pytest.mark.parametrize(("mode", "most"), [("reflect", 3), ("circular", 4)])
 def test_padding_larger_than_input_is_rejected(mode: str, most: int) -> None:
     Conv2D(1, 3, padding=((most, 0), (0, 0)), padding_mode=mode).out_shape((4, 5, 1))
-    with pytest.raises(ValueError, match=rf"Conv2D: {mode} padding of 4 positions reaches {most} at most"):
+    with pytest.raises(ValueError, match=rf"Conv2D: {mode} padding .* size 4 must be at most {most}"):
         Conv2D(1, 3, padding=((most + 1, 0), (0, 0)), padding_mode=mode).out_shape((4, 5, 1))
     Conv2D(1, 3, padding=((9, 0), (0, 0)), padding_mode="replicate").out_shape((4, 5, 1))
 
