@@ -2,16 +2,27 @@
 
 Tabular features reach a network as one float64 array (N, width), in which each input has its own columns. Category
 indices are stored there too, since float64 is exact up to 2**53.
+
+A sparse input, such as the n-grams of a text, varies in length. It takes one column, whose cells each hold a whole
+sparse vector (see `Bags`). The array then has dtype object, and can be sliced and shuffled like any other.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import asdict, dataclass
-from typing import Any
+from dataclasses import asdict, dataclass, field
+from itertools import pairwise
+from typing import Any, NamedTuple
 
-__all__ = ["Input", "Inputs"]
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.errors import InvalidValueError
+
+__all__ = ["Bags", "Input", "Inputs"]
+
+BAG_ENTRY = np.dtype([("index", "<u4"), ("weight", "<f4")])
 
 
 @dataclass(frozen=True)
@@ -24,6 +35,7 @@ class Input:
         size: Number of category indices, where 0 is missing or padding and 1 is unseen. Numeric inputs have size 0.
         bins: Number of bins of a binned numeric input [position, value]. See `sparkdl.data.Number`.
         dim: Embedding dimension. 0 lets the network choose.
+        sparse: Whether each sample is a sparse vector of length `size`, which `EmbeddingBag` reads.
     """
 
     name: str
@@ -31,6 +43,7 @@ class Input:
     size: int = 0
     bins: int = 0
     dim: int = 0
+    sparse: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "shape", tuple(self.shape))
@@ -74,9 +87,51 @@ class Inputs(tuple[int, ...]):
 
     def to_json(self) -> list[dict[str, Any]]:
         """Return the inputs as a JSON-serializable list."""
-        return [{k: list(v) if isinstance(v, tuple) else v for k, v in asdict(part).items()} for part in self.parts]
+        parts = [asdict(part) | {"shape": list(part.shape)} for part in self.parts]
+        return [{key: value for key, value in part.items() if key != "sparse" or value} for part in parts]
 
     @classmethod
     def from_json(cls, data: Iterable[Mapping[str, Any]]) -> Inputs:
         """Rebuild the inputs from the output of `to_json`."""
         return cls(Input(**{**part, "shape": tuple(part["shape"])}) for part in data)
+
+
+class Bags(NamedTuple):
+    """N sparse vectors with M nonzero entries in total, in compressed sparse row (CSR) form.
+
+    Attributes:
+        offsets: Start (N + 1,) of each vector in the other two arrays, followed by M.
+        indices: Index (M,) of each entry.
+        weights: Value (M,) of each entry.
+    """
+
+    offsets: Array
+    indices: Array
+    weights: Array
+
+    @staticmethod
+    def are_cells(column: Array) -> bool:
+        """Return whether a column (N,) of a sample array holds sparse vectors rather than numbers."""
+        return len(column) > 0 and isinstance(column[0], bytes)
+
+    @classmethod
+    def from_cells(cls, column: Array) -> Bags:
+        """Unpack the output of `to_cells`. A column of integers gives one entry of weight 1 per row."""
+        if not cls.are_cells(column):
+            return cls(np.arange(len(column) + 1), column.astype(np.intp), np.ones(len(column), np.float32))
+        entries = np.frombuffer(b"".join(column.tolist()), BAG_ENTRY)
+        offsets = np.cumsum([0, *map(len, column)]) // BAG_ENTRY.itemsize
+        return cls(offsets, entries["index"].astype(np.intp), entries["weight"])
+
+    def to_cells(self) -> Array:
+        """Pack the vectors into an object array (N,) of bytes, which can be a column of a sample array."""
+        entries = np.empty(len(self.indices), BAG_ENTRY)
+        entries["index"], entries["weight"] = self.indices, self.weights
+        data, bounds = entries.tobytes(), (self.offsets * BAG_ENTRY.itemsize).tolist()
+        return np.array([data[start:stop] for start, stop in pairwise(bounds)], object)
+
+    def check_indices(self, size: int) -> None:
+        """Raise ValueError unless all indices are valid for an embedding table with `size` rows."""
+        for index in (self.indices.min(initial=0), self.indices.max(initial=0)):
+            if not 0 <= index < size:
+                raise InvalidValueError(f"Embedding indices must be in 0..{size - 1}; got {index}. Increase the size.")

@@ -20,6 +20,7 @@ from sparkdl.nn import Layout, Model
 from sparkdl.nn.layout import Segment
 from sparkdl.optim.clip import norm
 from sparkdl.train.config import Task
+from sparkdl.train.sparse.bag_lookups import find_rows, reindex
 from sparkdl.train.sparse.embedding_tables import LargeTables
 from sparkdl.train.state import Run
 from sparkdl.train.step.partial_result import Part
@@ -46,7 +47,9 @@ class WorkingSet:
     @classmethod
     def of(cls, whole: Model, tables: LargeTables, samples: Iterable[Array]) -> WorkingSet:
         """Build the working set of the embedding rows that `samples` look up."""
-        return cls(whole, tables, tables.rows(samples))
+        samples = list(samples)
+        has_bags = any(x.dtype == object for x in samples)
+        return cls(whole, tables, find_rows(tables, samples) if has_bags else tables.rows(samples))
 
     def joined(self, rows: Sequence[Array]) -> WorkingSet:
         """Return the union of this working set and further arrays of row indices."""
@@ -65,6 +68,8 @@ class WorkingSet:
     def samples(self, x: Array) -> Array:
         """Convert the embedding indices in x (N, ...) from the full tables to the working set."""
         tables = self.tables
+        if x.dtype == object:
+            return reindex(tables, self.rows, x)
         flat = x.reshape(len(x), math.prod(x.shape[1:])).copy()
         flat[:, tables.entries] = np.searchsorted(self.rows, tables.looked_up(x)) - self._starts[tables.owners]
         return flat.reshape(x.shape)

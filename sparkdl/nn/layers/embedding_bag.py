@@ -1,0 +1,77 @@
+"""The layer that embeds sparse vectors, such as the n-grams of a text."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
+from sparkdl.fields import COUNT, FRACTION, check_fields
+from sparkdl.inputs import Bags
+from sparkdl.nn.cost import Cost
+from sparkdl.nn.gradients import wanted
+from sparkdl.nn.initializers import Zeros
+from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec
+from sparkdl.nn.layers.dropout import draw_dropout_mask
+from sparkdl.ops.embedding_bag import sum_bags, sum_bags_grad
+
+__all__ = ["EmbeddingBag"]
+
+
+@dataclass(frozen=True)
+class EmbeddingBag(Layer):
+    """Computes a weighted sum of embeddings, `y = sum_i weight_i * E[index_i]`, for each variable-length sample.
+
+    This equals a dense layer without bias on a sparse vector, at a cost proportional to the nonzero entries. Samples
+    come from a "text" or "sparse_vector" column. A plain integer is a bag with one index of weight 1.
+
+    Shapes: input (N, 1), with cells from `sparkdl.inputs.Bags`; output (N, dim); parameter E (size, dim).
+
+    Args:
+        size: Number of embeddings.
+        dim: Length of each embedding.
+        dropout: Probability of dropping each entry of a bag during training.
+        init: Initializer for the weights. With zeros, indices that never occur in training have no effect.
+    """
+
+    size: int = field(metadata=COUNT)
+    dim: int = field(metadata=COUNT)
+    dropout: float = field(default=0.0, metadata=FRACTION)
+    init: Initializer = Zeros()
+
+    def __post_init__(self) -> None:
+        check_fields(self)
+
+    def out_shape(self, in_shape: Shape) -> Shape:
+        if tuple(in_shape) != (1,):
+            raise InvalidValueError(f"EmbeddingBag takes one bag per sample, of shape (1,); got {tuple(in_shape)}.")
+        return (self.dim,)
+
+    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+        return {"E": ParamSpec((self.size, self.dim), self.init)}
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Bags]:
+        self.out_shape(x.shape[1:])
+        table, bags = p["E"], Bags.from_cells(x[:, 0])
+        bags.check_indices(len(table))
+        weights = bags.weights.astype(table.dtype)
+        if (kept := draw_dropout_mask(self.dropout, weights.shape, ctx)) is not None:
+            weights *= kept
+            weights /= 1 - self.dropout
+        bags = bags._replace(weights=weights)
+        return sum_bags(table, *bags), bags
+
+    def backward(self, p: Params, cache: Bags, dy: Array, g: Grads, ctx: Ctx) -> Array:
+        if wanted(g, "E"):
+            sum_bags_grad(g["E"], *cache, dy.astype(cache.weights.dtype, copy=False))
+        return np.zeros((len(dy), 1), dy.dtype)
+
+    def lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
+        return {"E": (0,)}
+
+    def cost(self, in_shape: Shape) -> Cost:
+        """Return the cost of a bag with one entry, since the real lengths depend on the data."""
+        return Cost(work=2 * self.dim, depth=1, moved=1 + 2 * self.dim, parameters=self.size * self.dim)

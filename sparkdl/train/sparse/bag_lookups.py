@@ -1,0 +1,50 @@
+"""Embedding lookups of samples in which one position holds a variable number of indices (see `inputs.Bags`)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.inputs import Bags
+from sparkdl.train.sparse.embedding_tables import LargeTables
+
+__all__ = ["find_rows", "reindex"]
+
+MAX_SCAN_RATIO = 256  # up to this many table rows per lookup, a table-sized array is faster than sorting or searching
+
+
+def find_rows(tables: LargeTables, samples: Iterable[Array]) -> Array:
+    """Return the sorted global indices of the embedding rows that the samples use, plus row 0 of each table."""
+    lookups = (bags.indices + tables.bounds[number] for x in samples for number, bags in _read_lookups(tables, x))
+    indices = np.concatenate([tables.bounds[:-1], *lookups])
+    if tables.bounds[-1] > MAX_SCAN_RATIO * len(indices):
+        return np.unique(indices)
+    used = np.zeros(tables.bounds[-1], bool)
+    used[indices] = True
+    return np.flatnonzero(used)
+
+
+def reindex(tables: LargeTables, rows: Array, x: Array) -> Array:
+    """Return a copy of x (N, width) whose indices refer to tables that hold only the sorted global `rows`."""
+    result, starts = x.copy(), np.searchsorted(rows, tables.bounds)
+    for number, bags in _read_lookups(tables, x):
+        table, kept = tables.tables[number], rows[starts[number] : starts[number + 1]] - tables.bounds[number]
+        if table.size > MAX_SCAN_RATIO * len(bags.indices):
+            indices = np.searchsorted(kept, bags.indices)
+        else:
+            positions = np.empty(table.size, np.intp)
+            positions[kept] = np.arange(len(kept))
+            indices = positions[bags.indices]
+        cells = bags._replace(indices=indices).to_cells() if Bags.are_cells(x[:, table.entries[0]]) else indices
+        result[:, table.entries] = cells.reshape(len(x), len(table.entries))
+    return result
+
+
+def _read_lookups(tables: LargeTables, x: Array) -> Iterator[tuple[int, Bags]]:
+    """Yield the number of each table, and the validated indices that x (N, width) looks up in it."""
+    for number, table in enumerate(tables.tables):
+        bags = Bags.from_cells(x[:, table.entries].reshape(-1))
+        bags.check_indices(table.size)
+        yield number, bags
