@@ -22,6 +22,7 @@ __all__ = ["BINARY_FORMATS", "escape_glob", "list_files"]
 
 log = logging.getLogger(__name__)
 
+LISTING_ERRORS: tuple[type[Exception], ...] = (OSError, *SPARK_ERRORS)
 BINARY_FORMATS = ("parquet", "orc", "avro")
 STREAM_LOG, DELTA_LOG = "_spark_metadata", "_delta_log"
 NEVER_DATA = re.compile(r"(readme|licen[cs]e|notice)(\.(txt|rst|html))?|thumbs\.db|desktop\.ini|.*\.(md|crc)", re.I)
@@ -50,7 +51,7 @@ def list_files(spark: SparkSession, path: str, *, format: str = "parquet") -> li
             files = [file for file in files if file.name in committed]
     except FileNotFoundError as e:
         raise DataError(f"{e.filename or path} does not exist. Check lake.path.") from e
-    except (OSError, *SPARK_ERRORS) as e:
+    except LISTING_ERRORS as e:
         raise DataError(f"Cannot list {path}: {readable(e)}") from e
     if DELTA_LOG in folders:
         raise DataError(f'{path} is a Delta table, whose files include deleted rows. Set lake.format = "delta".')
