@@ -315,6 +315,7 @@ _SCORES = nn.Graph(
 )
 _BOTTLENECK = nn.Sequential([nn.Conv2D(3, 1), nn.Tanh(), nn.Conv2D(4, 3)])
 
+_ENCODER = {"width": 4, "depth": 1, "heads": 2, "hidden": 5, "eps": 1e-3}
 LAYERS = [
     LayerCase("dense", nn.Dense(4), (3,)),
     LayerCase("dense-no-bias", nn.Dense(4, bias=False), (3,)),
@@ -456,6 +457,29 @@ LAYERS = [
     LayerCase(
         "positional_encoding-masked", nn.PositionalEncoding(True, mask_value=9.0), _SEQUENCE, _with_gaps, mark=9.0
     ),
+    LayerCase("text_encoder", nn.TextEncoder(vocabulary=4, positions=4, **_ENCODER), (4,), _indices, discrete=True),
+    LayerCase(
+        "text_encoder-lora",
+        nn.TextEncoder(
+            vocabulary=4,
+            positions=6,
+            first_position=2,
+            token_types=1,
+            pooling="max",
+            normalize=True,
+            lora_rank=2,
+            dropout=0.2,
+            **_ENCODER,
+        ),
+        (4,),
+        _indices,
+        discrete=True,
+    ),
+    LayerCase("vision_transformer", nn.VisionTransformer(patch=2, pooling="cls", **_ENCODER), (4, 2, 3)),
+    LayerCase(
+        "vision_transformer-lora", nn.VisionTransformer(patch=1, normalize=True, lora_rank=1, **_ENCODER), (2, 2, 1)
+    ),
+    LayerCase("image_encoder", nn.ImageEncoder(nn.Conv2D(2, 1), 2, (0.1, 0.2, 0.3), (1.0, 2.0, 3.0)), (12,)),
     LayerCase("transformer_block", nn.TransformerBlock(2), _SEQUENCE),
     LayerCase("transformer_block-post", nn.TransformerBlock(2, 5, pre_norm=False, activation=nn.Tanh()), _SEQUENCE),
     LayerCase("transformer_block-causal-dropout", nn.TransformerBlock(2, 3, 0.3, causal=True), _SEQUENCE),

@@ -53,6 +53,7 @@ from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise, HardSwish, Power, PReLU
 from sparkdl.nn.layers.embedding import Embedding
+from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer
 from sparkdl.nn.layers.layer_norm import GroupNorm, LayerNorm, RMSNorm
 from sparkdl.nn.layers.locally_connected import LocallyConnected2D
 from sparkdl.nn.layers.normalization import BatchNorm
@@ -142,6 +143,7 @@ __all__ = [
     "HeUniform",
     "Hinge",
     "Huber",
+    "ImageEncoder",
     "Initializer",
     "Input",
     "Inputs",
@@ -204,9 +206,11 @@ __all__ = [
     "Take",
     "Taken",
     "Tanh",
+    "TextEncoder",
     "TransformerBlock",
     "Triplet",
     "UpSample2D",
+    "VisionTransformer",
     "ZeroPad2D",
     "Zeros",
     "check_layer",

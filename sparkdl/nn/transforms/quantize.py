@@ -13,12 +13,13 @@ from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.attention import MultiHeadAttention
 from sparkdl.nn.layers.cross_attention import CrossAttention
 from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.packed_transformer import PackedTransformer
 from sparkdl.nn.model import Model
 from sparkdl.nn.transforms.fold import for_inference
 from sparkdl.nn.transforms.transfer import with_constants
 from sparkdl.ops.int8 import Int8Matrix
 
-__all__ = ["int8_tensors", "quantized", "taken_apart"]
+__all__ = ["int8_tensors", "int8_weights", "quantized", "taken_apart"]
 
 PRODUCTS = {Dense: ("W",), MultiHeadAttention: ("W", "Wo"), CrossAttention: ("Wq", "W", "Wo")}  # used only in x @ W
 MIN_DIM = 64  # smaller matrices gain nothing from int8
@@ -31,11 +32,13 @@ def quantized(model: Model, params: Array) -> tuple[Model, Array]:
     Matrices with fewer than 64 rows or columns stay in floating point.
     """
     model, params = for_inference(model, params)
-    views = model.layout.views(params)
-    chosen = {
-        name: Int8Matrix.rounded(views[name]) for name in _find_quantizable(model.net, model.in_shape) if name in views
-    }
+    chosen = int8_weights(model.net, model.in_shape, model.layout.views(params))
     return with_constants(model, params, chosen) if chosen else (model, params)
+
+
+def int8_weights(net: Layer, in_shape: Shape, weights: Mapping[str, Array]) -> dict[str, Int8Matrix]:
+    """Quantize those of a network's `weights` that are worth it, and return them by name."""
+    return {name: Int8Matrix.rounded(weights[name]) for name in _find_quantizable(net, in_shape) if name in weights}
 
 
 def int8_tensors(model: Model) -> dict[str, Array]:
@@ -69,6 +72,7 @@ def _find_quantizable(layer: Layer, in_shape: Shape, path: str = "") -> Iterator
             yield from _find_quantizable(child.layer, child.in_shape, f"{path}{child.name}/")
         return
     specs = layer.specs(in_shape)
-    for name in PRODUCTS.get(type(layer), ()):
+    projections = layer.projections if isinstance(layer, PackedTransformer) else ()
+    for name in (*PRODUCTS.get(type(layer), ()), *(f"{prefix}/W" for prefix in projections)):
         if min(specs[name].shape) >= MIN_DIM:
             yield path + name

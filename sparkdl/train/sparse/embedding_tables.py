@@ -15,6 +15,7 @@ from typing_extensions import Self
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn import Model
+from sparkdl.nn.layers.encoders import TOKEN_TABLE, find_encoders
 from sparkdl.nn.transforms.sparse_lookups import table_lookups
 
 __all__ = ["LargeTable", "LargeTables"]
@@ -45,22 +46,25 @@ class LargeTables:
     def of(cls, model: Model, rows: int) -> Self | None:
         """Find the embedding tables worth updating sparsely at a global batch size of `rows`.
 
-        Return None if they hold under half of the trainable parameters.
+        Return None if they hold under half of the trainable parameters. The large token table of a text
+        encoder always qualifies, since most of its lookups are padding or repeated words.
         """
         shapes = {s.name: s.shape for s in model.layout.trainable_segments}
         groups = dict[tuple[int, ...], list[str]]()
         for name, entries in table_lookups(model.net, model.in_shape).items():
             groups.setdefault(entries, []).append(name)
         uses = Counter(entry for entries in groups for entry in entries)
+        token_tables = {prefix + TOKEN_TABLE for prefix in find_encoders(model.net, model.in_shape)}
         candidates = []
         for entries, names in groups.items():
             sizes = {shapes[name][0] if name in shapes else 0 for name in names}  # frozen tables are not reindexed
             if len(sizes) == 1 and max(uses[entry] for entry in entries) == 1:
                 table = LargeTable(tuple(names), entries, sizes.pop())
                 num_params = sum(math.prod(shapes[name]) for name in names if name in shapes)
-                if num_params >= LEAST and rows * len(entries) <= FEW * table.size:
+                if num_params >= LEAST and (names[0] in token_tables or rows * len(entries) <= FEW * table.size):
                     candidates.append((table, num_params))
-        if sum(num_params for _, num_params in candidates) < SHARE * model.layout.num_trainable or not candidates:
+        share = 0 if any(table.names[0] in token_tables for table, _ in candidates) else SHARE
+        if sum(num_params for _, num_params in candidates) < share * model.layout.num_trainable or not candidates:
             return None
         return cls(tuple(table for table, _ in candidates))
 

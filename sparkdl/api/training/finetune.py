@@ -1,0 +1,119 @@
+"""Fine-tuning of pretrained encoders: default hyperparameters, initial weights and frozen parameters."""
+
+from __future__ import annotations
+
+import glob
+import logging
+import math
+import operator
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from sparkdl._typing import Array, Shape
+from sparkdl.api.training.linear_probe import fit_linear_probe
+from sparkdl.backends.base import Backend, Remote, Shards
+from sparkdl.data import DataInfo, Handle, ShardReader
+from sparkdl.errors import ConfigError
+from sparkdl.fields import DefaultInt
+from sparkdl.nn import Layer, Model
+from sparkdl.nn.layers.encoders import ImageEncoder, find_encoders
+from sparkdl.nn.layers.packed_transformer import PackedTransformer
+from sparkdl.nn.transforms.features import find_linear_head, remove_head
+from sparkdl.optim import AdamW, Polynomial, WarmUp
+from sparkdl.train import Run, Task
+
+if TYPE_CHECKING:
+    from sparkdl.api.training.presets import Choices
+    from sparkdl.pretrained import Encoder
+
+__all__ = ["begin", "complete", "frozen_patterns", "load_weights"]
+
+log = logging.getLogger(__name__)
+
+EPOCHS, WARM_UP_FRACTION = 2, 0.1
+FULL_LR, FULL_LR_WIDTH = 5e-5, 384  # wider transformers get a proportionally lower rate
+LORA_LR, RESNET_LR, NEW_LAYER_LR = 5e-4, 5e-5, 1e-3
+PROBE_ROWS = 20_000  # most rows whose features the driver collects
+
+
+def complete(net: Layer, info: DataInfo, chosen: Choices) -> Choices:
+    """If the network has an encoder, fill in the optimizer, schedule and epochs that the user did not specify."""
+    encoders = find_encoders(net, info.shape)
+    if not encoders:
+        return chosen
+    lrs = {f"{glob.escape(prefix)}*": _choose_lr(child.layer) for prefix, child in encoders.items()}
+    base, training = min(lrs.values()), chosen.training
+    rates = {pattern: lr / base for pattern, lr in (lrs | {"*": NEW_LAYER_LR}).items()}
+    if isinstance(training.epochs, DefaultInt):
+        training = replace(training, epochs=EPOCHS)
+    return chosen._replace(
+        optimizer=chosen.optimizer or AdamW(base, weight_decay=0.0, rates=rates),
+        schedule=chosen.schedule or WarmUp(epochs=WARM_UP_FRACTION * training.epochs, then=Polynomial()),
+        training=training,
+    )
+
+
+def frozen_patterns(net: Layer, in_shape: Shape) -> list[str]:
+    """Return the `freeze` patterns for the base weights under LoRA and for pretrained BatchNorm statistics."""
+    patterns = []
+    for prefix, (_, layer, shape) in find_encoders(net, in_shape).items():
+        specs, inside = layer.specs(shape), f"{glob.escape(prefix)}*"
+        if any("/lora_" in name for name in specs):
+            patterns += [inside, f"!{inside}/lora_?"]
+        elif not all(spec.trainable for spec in specs.values()):  # a worker's few rows would give poor statistics
+            patterns += [f"{inside}/mean", f"{inside}/var"]
+    return patterns
+
+
+def load_weights(model: Model, params: Array, encoders: Sequence[Encoder]) -> None:
+    """Copy the weights of `encoders`, given in the network's order, into an unfrozen model's `params` in place."""
+    prefixes, views = find_encoders(model.net, model.in_shape), model.layout.views(params)
+    if encoders and len(prefixes) != len(encoders):
+        raise ConfigError(f"{len(encoders)} columns are fine-tuned, but the network has {len(prefixes)} encoders.")
+    for prefix, encoder in zip(prefixes, encoders, strict=False):
+        for name, value in encoder.weights.items():
+            views[prefix + name][...] = value
+
+
+def begin(task: Task, run: Run, encoders: Sequence[Encoder], shards: Shards, backend: Backend) -> None:
+    """Fit the output layer on the pretrained features, in place, if it is a trainable Dense layer.
+
+    The gradients of a random output layer would distort those features (Kumar et al. 2022, arXiv:2202.10054).
+    """
+    model, head = task.model, find_linear_head(task.model.net)
+    views = model.layout.views(run.params)
+    if not encoders or len(model.out_shape) != 1 or not {f"{head}W", f"{head}b"} <= views.keys():
+        return
+    log.info("fitting the output layer on %s rows before fine-tuning", f"{min(PROBE_ROWS, task.info.train_rows):,}")
+    with backend.share((*remove_head(model, run.params), task.info)) as shared:
+        batches = backend.tree_aggregate(shards, partial(_extract_features, shared), operator.add, 1)
+    x, y, w = (np.concatenate(arrays) for arrays in zip(*batches, strict=True))
+    views[f"{head}W"][...], views[f"{head}b"][...] = fit_linear_probe(model.loss, x, y, w, model.out_shape[0])
+
+
+def _choose_lr(encoder: Layer) -> float:
+    body = encoder.body if isinstance(encoder, ImageEncoder) else encoder
+    if not isinstance(body, PackedTransformer):
+        return RESNET_LR
+    return LORA_LR if body.lora_rank else FULL_LR * min(1.0, FULL_LR_WIDTH / body.width)
+
+
+def _extract_features(shared: Remote[tuple[Model, Array, DataInfo]], handle: Handle) -> list[tuple[Array, ...]]:
+    """Return batches of features, targets and weights for every k-th training row, whichever shard it is in."""
+    model, params, info = shared.value
+    stride, offset = math.ceil(info.train_rows / PROBE_ROWS), info.train_offset(handle.part)
+    batches = list[tuple[Array, ...]]()
+    with closing(ShardReader(handle, info)) as reader:
+        index, step = (
+            np.arange(-offset % stride, info.train_counts[handle.part], stride),
+            model.rows_at_once(np.float64),
+        )
+        for start in range(0, len(index), step):
+            x, y, w = reader.train_batch(index[start : start + step])
+            batches.append((model.outputs(params, x), y, np.ones(len(y), params.dtype) if w is None else w))
+    return batches

@@ -1,0 +1,197 @@
+"""Text and image encoders with the architectures of common pretrained models. See `sparkdl.pretrained`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
+from sparkdl.fields import check_positive
+from sparkdl.nn.containers.sequential import Child, Container, run_backward, run_forward
+from sparkdl.nn.gradients import add, get_accumulator, wanted
+from sparkdl.nn.initializers import RandomNormal
+from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec
+from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.embedding import Embedding
+from sparkdl.nn.layers.packed_transformer import PackedTransformer
+from sparkdl.ops.embedding import embed_grad
+
+__all__ = ["TOKEN_TABLE", "ImageEncoder", "TextEncoder", "VisionTransformer", "find_encoders"]
+
+EMBEDDING_INIT = RandomNormal(0.02)
+TOKEN_TABLE = "tokens/E"
+
+
+@dataclass(frozen=True, kw_only=True)
+class TextEncoder(PackedTransformer):
+    """A BERT, DistilBERT or RoBERTa encoder with pooling (Devlin et al. 2019). Padding is not computed.
+
+    The input holds token IDs plus one, and 0 for padding. A sample without tokens gives a zero vector. The arguments
+    not listed here are those of `PackedTransformer`.
+
+    Shapes: input (N, L); output (N, width).
+
+    Args:
+        vocabulary: Number of tokens in the vocabulary.
+        positions: Number of position embeddings.
+        first_position: Position of the first token, which is 2 in RoBERTa.
+        token_types: Number of segment embeddings. The first one is added to every token. DistilBERT has none.
+    """
+
+    pre_norm = False
+
+    vocabulary: int
+    positions: int = 512
+    first_position: int = 0
+    token_types: int = 0
+
+    def lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
+        return {TOKEN_TABLE: range(in_shape[0])}
+
+    def _max_tokens(self, in_shape: Shape) -> int:
+        limit = self.positions - self.first_position
+        if len(in_shape) != 1 or in_shape[0] > limit:
+            raise InvalidValueError(
+                f"TextEncoder expects samples of up to {limit} tokens; got shape {tuple(in_shape)}."
+            )
+        return in_shape[0]
+
+    def _count_tokens(self, x: Array) -> Array:
+        return np.asarray(np.count_nonzero(x, axis=1))
+
+    def _embedding_specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+        sizes = {TOKEN_TABLE: self.vocabulary + 1, "positions": self.positions, "types": self.token_types}
+        return {name: ParamSpec((size, self.width), EMBEDDING_INIT) for name, size in sizes.items() if size}
+
+    def _embed(self, p: Params, x: Array) -> Array:
+        h, _ = Embedding(len(p["tokens"]["E"]), self.width).forward(p["tokens"], x[x != 0], Ctx())
+        h += p["positions"][self._list_positions(x)]
+        if self.token_types:
+            h += p["types"][0]
+        return h
+
+    def _embed_grad(self, p: Params, x: Array, dh: Array, g: Grads, ctx: Ctx) -> None:
+        if wanted(g["tokens"], "E"):
+            embed_grad(g["tokens"]["E"], x[x != 0].astype(np.intp), dh)
+        if wanted(g, "positions"):
+            embed_grad(g["positions"], self._list_positions(x), dh)
+        if self.token_types:
+            g["types"][0] += dh.sum(axis=0)
+
+    def _list_positions(self, x: Array) -> Array:
+        """Return the position index (R,) of each token that is not padding."""
+        return np.asarray(np.cumsum(x != 0, axis=1)[x != 0] + (self.first_position - 1))
+
+
+@dataclass(frozen=True, kw_only=True)
+class VisionTransformer(PackedTransformer):
+    """A transformer over a class token and the patches of an image (ViT; Dosovitskiy et al. 2021).
+
+    The arguments not listed here are those of `PackedTransformer`.
+
+    Shapes: input (N, H, W, C); output (N, width).
+
+    Args:
+        patch: Side of a patch in pixels. It must divide H and W.
+    """
+
+    pre_norm = True
+
+    patch: int = 16
+
+    def _max_tokens(self, in_shape: Shape) -> int:
+        check_positive("VisionTransformer", "patch", self.patch)
+        if len(in_shape) != 3 or in_shape[0] % self.patch or in_shape[1] % self.patch:
+            raise InvalidValueError(
+                f"VisionTransformer expects images (H, W, C) whose sides are multiples of {self.patch}; got "
+                f"{tuple(in_shape)}."
+            )
+        return 1 + in_shape[0] * in_shape[1] // self.patch**2
+
+    def _count_tokens(self, x: Array) -> Array:
+        return np.full(len(x), self._max_tokens(x.shape[1:]))
+
+    def _embedding_specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+        shapes = {"class_token": (self.width,), "positions": (self._max_tokens(in_shape), self.width)}
+        specs = {name: ParamSpec(shape, EMBEDDING_INIT) for name, shape in shapes.items()}
+        projection = Dense(self.width).specs((self.patch**2 * in_shape[2],))
+        return specs | {f"patches/{name}": spec for name, spec in projection.items()}
+
+    def _embed(self, p: Params, x: Array) -> Array:
+        patches = self._view_patches(x).reshape(len(x), -1, len(p["patches"]["W"]))
+        h = np.tile(p["positions"], (len(x), 1, 1))
+        h[:, 0] += p["class_token"]
+        h[:, 1:] += Dense(self.width).forward(p["patches"], patches, Ctx())[0]
+        return h.reshape(-1, self.width)
+
+    def _embed_grad(self, p: Params, x: Array, dh: Array, g: Grads, ctx: Ctx) -> Array | None:
+        dh, grid = dh.reshape(len(x), -1, self.width), self._view_patches(x)
+        add(get_accumulator(g, "positions"), dh.sum(axis=0))
+        add(get_accumulator(g, "class_token"), dh[:, 0].sum(axis=0))
+        patches = grid.reshape(len(x), -1, len(p["patches"]["W"]))
+        dpatches = Dense(self.width).backward(p["patches"], patches, dh[:, 1:], g["patches"], Ctx(dx=ctx.dx))
+        return dpatches.reshape(grid.shape).swapaxes(2, 3).reshape(x.shape) if ctx.dx else None
+
+    def _view_patches(self, x: Array) -> Array:
+        """View images as (N, H / patch, W / patch, patch, patch * C)."""
+        return x.reshape(len(x), x.shape[1] // self.patch, self.patch, x.shape[2] // self.patch, -1).swapaxes(2, 3)
+
+
+@dataclass(frozen=True)
+class ImageEncoder(Container):
+    """Standardizes RGB pixels and applies an image network: `y = body((x - mean) / std)`.
+
+    Shapes: input (N, size, size, 3), or the same flattened; output as that of `body`.
+
+    Args:
+        body: The image network.
+        size: Side of the square images in pixels.
+        mean: Mean of each channel, in the units of the input.
+        std: Standard deviation of each channel.
+    """
+
+    body: Layer
+    size: int
+    mean: tuple[float, ...] = (0.0, 0.0, 0.0)
+    std: tuple[float, ...] = (255.0, 255.0, 255.0)
+
+    def children(self, in_shape: Shape) -> Iterator[Child]:
+        image = (self.size, self.size, 3)
+        if tuple(in_shape) not in (image, (math.prod(image),)):
+            raise InvalidValueError(f"ImageEncoder expects samples of shape {image}; got {tuple(in_shape)}.")
+        yield Child("body", self.body, image)
+
+    def out_shape(self, in_shape: Shape) -> Shape:
+        return self.body.out_shape(next(self.children(in_shape)).in_shape)
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Shape, np.dtype[Any], Any]]:
+        weight: Any = p
+        while isinstance(weight, Mapping):  # pixels may be bytes or float64, so take the parameters' dtype
+            weight = next(iter(weight.values()), np.empty(0, np.result_type(x.dtype, np.float32)))
+        lines = x.reshape(len(x), self.size, 3 * self.size).astype(weight.dtype)  # NumPy is slow on rows of three
+        lines -= np.tile(self.mean, self.size).astype(lines.dtype)
+        lines /= np.tile(self.std, self.size).astype(lines.dtype)
+        images = lines.reshape(len(x), self.size, self.size, 3)
+        y, cache = run_forward(self.body, p.get("body", {}), images, ctx.child("body"))
+        return y, (x.shape, y.dtype, cache)
+
+    def backward(self, p: Params, cache: tuple[Shape, np.dtype[Any], Any], dy: Array, g: Grads, ctx: Ctx) -> Array:
+        shape, dtype, inner = cache
+        dy = dy.astype(dtype, copy=False)
+        dx = run_backward(self.body, p.get("body", {}), inner, dy, g.get("body", {}), ctx.child("body", ctx.dx))
+        return (dx / np.array(self.std, dx.dtype)).reshape(shape) if ctx.dx else dy
+
+
+def find_encoders(net: Layer, in_shape: Shape, prefix: str = "") -> dict[str, Child]:
+    """Find the text and image encoders of a network in forward order, by parameter prefix such as "body/"."""
+    if isinstance(net, TextEncoder | ImageEncoder):
+        return {prefix: Child(prefix, net, in_shape)}
+    encoders = dict[str, Child]()
+    for name, layer, shape in net.children(in_shape) if isinstance(net, Container) else ():
+        encoders |= find_encoders(layer, shape, f"{prefix}{name}/")
+    return encoders

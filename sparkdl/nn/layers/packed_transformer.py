@@ -1,0 +1,305 @@
+"""A transformer encoder over packed sequences, which computes no padding.
+
+The tokens of all sequences form one matrix (R, D), sorted by sequence length. Dense layers and LayerNorm work on that
+matrix directly. Attention runs once per group of equally long sequences, so it needs no mask.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any, ClassVar, Literal, NamedTuple, get_args
+
+import numpy as np
+
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
+from sparkdl.fields import check_choice, check_positive
+from sparkdl.nn.cost import Cost, dot_product_cost
+from sparkdl.nn.gradients import add_product, get_accumulator, wanted
+from sparkdl.nn.initializers import LecunUniform, Zeros
+from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec, add_memory_cost
+from sparkdl.nn.layers.activation import GELU, ReLU
+from sparkdl.nn.layers.attention import attention_cost, split_heads
+from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.dropout import Dropout
+from sparkdl.nn.layers.layer_norm import LayerNorm
+from sparkdl.ops.attention import attention, attention_grad
+from sparkdl.ops.matmul import add_matmul, matmul
+
+__all__ = ["LORA_SCALE", "PackedTransformer"]
+
+Pooling = Literal["mean", "cls", "max"]
+ACTIVATIONS: dict[str, Layer] = {"gelu": GELU(), "gelu_tanh": GELU(tanh=True), "relu": ReLU()}
+LORA_SCALE = 2.0  # alpha / rank
+CHUNK_TOKENS = 1024  # enough rows for fast matrix products, few enough for the CPU cache
+ACTIVATION_BYTES = 384 << 20  # kept for the backward pass; the chunks beyond this are recomputed
+MIN_NORM = 1e-12
+
+
+class _Chunk(NamedTuple):
+    rows: Array  # positions in the batch, by increasing length
+    seed: int  # of the dropout masks, so that a recomputation draws the same ones
+    tape: list[Any] | None  # None if the activations were not kept
+
+
+@dataclass(frozen=True, kw_only=True)
+class PackedTransformer(Layer):
+    """Base class of encoders that map a sequence to one vector (N, width). Subclasses embed the input as tokens.
+
+    Args:
+        width: Size of a token's hidden state.
+        depth: Number of transformer blocks.
+        heads: Number of attention heads. It must divide `width`.
+        hidden: Hidden width of each block's MLP.
+        activation: The MLP's activation: "gelu", "gelu_tanh" or "relu".
+        eps: Added to the variance in LayerNorm.
+        dropout: Dropout rate on the embeddings and on the outputs of the attention and the MLP.
+        pooling: "mean" or "max" over the tokens, or "cls" for the first token.
+        normalize: Whether to scale the output to unit length.
+        lora_rank: If positive, each weight W of the blocks acts as `W + 2 A B`, with adapters of this rank (Hu et al.
+            2021, arXiv:2106.09685). B starts at zero.
+    """
+
+    pre_norm: ClassVar[bool]
+
+    width: int
+    depth: int
+    heads: int
+    hidden: int
+    activation: str = "gelu"
+    eps: float = 1e-12
+    dropout: float = 0.0
+    pooling: Pooling = "mean"
+    normalize: bool = False
+    lora_rank: int = 0
+
+    def __post_init__(self) -> None:
+        owner = type(self).__name__
+        for name in ("width", "depth", "heads", "hidden"):
+            check_positive(owner, name, getattr(self, name))
+        if self.lora_rank:
+            check_positive(owner, "lora_rank", self.lora_rank)
+        check_choice(owner, "activation", self.activation, tuple(ACTIVATIONS))
+        check_choice(owner, "pooling", self.pooling, get_args(Pooling))
+        Dropout(self.dropout)  # checks the rate
+        if self.width % self.heads:
+            raise InvalidValueError(f"{owner}: width must be a multiple of heads; got {self.width} and {self.heads}.")
+
+    @abstractmethod
+    def _max_tokens(self, in_shape: Shape) -> int:
+        """Return the largest token count of a sample. Raise ValueError if `in_shape` is not supported."""
+
+    @abstractmethod
+    def _count_tokens(self, x: Array) -> Array:
+        """Return each sample's token count (N,)."""
+
+    @abstractmethod
+    def _embedding_specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+        """Declare the parameters that `_embed` uses."""
+
+    @abstractmethod
+    def _embed(self, p: Params, x: Array) -> Array:
+        """Return the packed token embeddings (R, width) of the samples `x`."""
+
+    @abstractmethod
+    def _embed_grad(self, p: Params, x: Array, dh: Array, g: Grads, ctx: Ctx) -> Array | None:
+        """Accumulate the embedding gradients, and return the input gradient if there is one."""
+
+    @property
+    def projections(self) -> dict[str, tuple[int, int]]:
+        """Weight shapes of the dense layers in all blocks, by parameter prefix."""
+        d, hidden = self.width, self.hidden
+        shapes = {"qkv": (d, 3 * d), "out": (d, d), "up": (d, hidden), "down": (hidden, d)}
+        return {f"block_{i}/{name}": shape for i in range(self.depth) for name, shape in shapes.items()}
+
+    def out_shape(self, in_shape: Shape) -> Shape:
+        self._max_tokens(in_shape)
+        return (self.width,)
+
+    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+        specs = self._embedding_specs(in_shape)
+        for path, (inputs, outputs) in self.projections.items():
+            specs |= {f"{path}/{name}": spec for name, spec in Dense(outputs).specs((inputs,)).items()}
+            if self.lora_rank:
+                specs[f"{path}/lora_A"] = ParamSpec((inputs, self.lora_rank), LecunUniform())
+                specs[f"{path}/lora_B"] = ParamSpec((self.lora_rank, outputs), Zeros())
+        for path in ("norm", *(f"block_{i}/norm{j}" for i in range(self.depth) for j in (1, 2))):
+            specs |= {f"{path}/{name}": spec for name, spec in LayerNorm().specs((self.width,)).items()}
+        return specs
+
+    def cost(self, in_shape: Shape) -> Cost:
+        """Count the blocks' matrix products and attention for a sequence of the maximum length."""
+        tokens, total = self._max_tokens(in_shape), Cost()
+        for inputs, outputs in self.projections.values():
+            total = total.then(dot_product_cost(tokens * outputs, inputs, bias=True))
+        for _ in range(self.depth):
+            total = total.then(attention_cost(self.heads, tokens, tokens, self.width))
+        return add_memory_cost(self, in_shape, total)
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Array, list[_Chunk]]]:
+        self._max_tokens(x.shape[1:])
+        y = np.zeros((len(x), self.width), p["norm"]["gamma"].dtype)
+        lengths, chunks, budget = self._count_tokens(x), [], ACTIVATION_BYTES // y.itemsize
+        for rows in _split_by_length(lengths):
+            per_token = 8 * self.width + 3 * self.hidden + self.heads * lengths[rows]
+            budget -= self.depth * int(per_token @ lengths[rows])
+            seed = int(ctx.rng.integers(2**63)) if ctx.train and self.dropout and ctx.rng is not None else 0
+            run = _Pass(self, lengths[rows], _reseed(ctx, seed, keep=ctx.keep and (budget >= 0 or not chunks)))
+            y[rows] = run.forward(p, self._embed(p, x[rows]))
+            chunks.append(_Chunk(rows, seed, run.tape or None))
+        return y, (x, lengths, chunks)
+
+    def backward(self, p: Params, cache: tuple[Array, Array, list[_Chunk]], dy: Array, g: Grads, ctx: Ctx) -> Array:
+        x, lengths, chunks = cache
+        dy = dy.astype(p["norm"]["gamma"].dtype, copy=False)
+        dx = np.zeros(x.shape, dy.dtype) if ctx.dx else dy
+        for rows, seed, tape in chunks:
+            run = _Pass(self, lengths[rows], _reseed(ctx, seed, keep=True))
+            if tape is None:
+                run.forward(p, self._embed(p, x[rows]))
+            else:
+                run.tape = list(tape)
+            drows = self._embed_grad(p, x[rows], run.backward(p, dy[rows], g), g, ctx)
+            if drows is not None:
+                dx[rows] = drows
+        return dx
+
+
+def _reseed(ctx: Ctx, seed: int, keep: bool) -> Ctx:
+    """Create a chunk's context. It has no communication hooks, because workers differ in their number of chunks."""
+    return Ctx(ctx.train, np.random.default_rng(seed) if seed else None, keep=keep)
+
+
+def _split_by_length(lengths: Array) -> list[Array]:
+    """Sort the non-empty samples by length, and split them into chunks of about CHUNK_TOKENS tokens."""
+    order = np.argsort(lengths, kind="stable")
+    order = order[lengths[order] > 0]
+    chunk_of = (np.cumsum(lengths[order]) - 1) // CHUNK_TOKENS
+    return np.split(order, np.flatnonzero(np.diff(chunk_of)) + 1) if len(order) else []
+
+
+class _Pass:
+    """The forward and backward pass over one chunk of sequences, whose `lengths` are positive and sorted.
+
+    Each forward step pushes what its gradient needs onto `tape`, and the backward steps pop in reverse order.
+    """
+
+    def __init__(self, net: PackedTransformer, lengths: Array, ctx: Ctx) -> None:
+        self.net, self.lengths, self.ctx = net, lengths, ctx
+        self.starts = np.cumsum(lengths) - lengths
+        self.norm, self.dropout, self.activation = LayerNorm(net.eps), Dropout(net.dropout), ACTIVATIONS[net.activation]
+        self.tape = list[Any]()
+
+    def forward(self, p: Params, h: Array) -> Array:
+        """Map token embeddings (R, D) to pooled vectors (n, D)."""
+        pre_norm = self.net.pre_norm
+        h = self._apply(self.dropout, {}, h if pre_norm else self._apply(self.norm, p["norm"], h))
+        for i in range(self.net.depth):
+            block = p[f"block_{i}"]
+            for norm, sublayer in (("norm1", self._attend), ("norm2", self._mlp)):
+                y = sublayer(block, self._apply(self.norm, block[norm], h) if pre_norm else h)
+                y = self._apply(self.dropout, {}, y)
+                y += h
+                h = y if pre_norm else self._apply(self.norm, block[norm], y)
+        return self._pool(self._apply(self.norm, p["norm"], h) if pre_norm else h)
+
+    def backward(self, p: Params, dy: Array, g: Grads) -> Array:
+        """Accumulate the parameter gradients, and return the gradient (R, D) of the token embeddings."""
+        pre_norm, d = self.net.pre_norm, self._pool_grad(dy)
+        d = self._apply_grad(self.norm, p["norm"], d, g["norm"]) if pre_norm else d
+        for i in reversed(range(self.net.depth)):
+            block, grads = p[f"block_{i}"], g[f"block_{i}"]
+            for norm, sublayer_grad in (("norm2", self._mlp_grad), ("norm1", self._attend_grad)):
+                skip = d if pre_norm else self._apply_grad(self.norm, block[norm], d, grads[norm])
+                d = sublayer_grad(block, self._apply_grad(self.dropout, {}, skip, {}), grads)
+                d = self._apply_grad(self.norm, block[norm], d, grads[norm]) if pre_norm else d
+                d += skip
+        d = self._apply_grad(self.dropout, {}, d, {})
+        return d if pre_norm else self._apply_grad(self.norm, p["norm"], d, g["norm"])
+
+    def _push(self, cache: Any) -> None:
+        if self.ctx.keep:
+            self.tape.append(cache)
+
+    def _apply(self, layer: Layer, p: Params, x: Array) -> Array:
+        y, cache = layer.forward(p, x, self.ctx)
+        self._push(cache)
+        return y
+
+    def _apply_grad(self, layer: Layer, p: Params, dy: Array, g: Grads) -> Array:
+        return layer.backward(p, self.tape.pop(), dy, g, self.ctx)
+
+    def _project(self, p: Params, x: Array) -> Array:
+        """Apply a dense layer and its LoRA adapter, if it has one."""
+        y = self._apply(Dense(len(p["b"])), p, x)
+        if self.net.lora_rank:
+            low = LORA_SCALE * matmul(x, p["lora_A"])
+            add_matmul(low, p["lora_B"], y)
+            self._push((x, low))
+        return y
+
+    def _project_grad(self, p: Params, dy: Array, g: Grads) -> Array:
+        adapter = self.tape.pop() if self.net.lora_rank else None
+        dx = self._apply_grad(Dense(len(p["b"]), bias=wanted(g, "b")), p, dy, g)
+        if adapter is not None:
+            x, low = adapter
+            dlow = LORA_SCALE * matmul(dy, p["lora_B"].T)
+            add_product(get_accumulator(g, "lora_B"), low.T, dy)
+            add_product(get_accumulator(g, "lora_A"), x.T, dlow)
+            add_matmul(dlow, p["lora_A"].T, dx)
+        return dx
+
+    def _mlp(self, p: Params, x: Array) -> Array:
+        return self._project(p["down"], self._apply(self.activation, {}, self._project(p["up"], x)))
+
+    def _mlp_grad(self, p: Params, dy: Array, g: Grads) -> Array:
+        d = self._apply_grad(self.activation, {}, self._project_grad(p["down"], dy, g["down"]), {})
+        return self._project_grad(p["up"], d, g["up"])
+
+    def _attend(self, p: Params, x: Array) -> Array:
+        qkv, joined = self._project(p["qkv"], x), np.empty(x.shape, x.dtype)
+        weights = [attention(q, k, v, None, False, out) for q, k, v, out in self._iter_groups(qkv, joined)]
+        self._push((qkv, weights))
+        return self._project(p["out"], joined)
+
+    def _attend_grad(self, p: Params, dy: Array, g: Grads) -> Array:
+        djoined = self._project_grad(p["out"], dy, g["out"])
+        qkv, weights = self.tape.pop()
+        dqkv = np.empty_like(qkv)
+        for P, (q, k, v, *grads) in zip(weights, self._iter_groups(qkv, djoined, dqkv), strict=True):
+            attention_grad(q, k, v, P, *grads)
+        return self._project_grad(p["qkv"], dqkv, g["qkv"])
+
+    def _iter_groups(self, *packed: Array) -> Iterator[list[Array]]:
+        """For each group of n sequences of length T, yield views (n, heads, T, d) of all projections in `packed`."""
+        start = 0
+        for length, count in zip(*np.unique(self.lengths, return_counts=True), strict=True):
+            rows, shape = slice(start, start + count * length), (count, length, self.net.width)
+            yield [view for array in packed for view in split_heads(array[rows], shape, self.net.heads)]
+            start = rows.stop
+
+    def _pool(self, h: Array) -> Array:
+        sequences, chosen = np.split(h, self.starts[1:]), self.starts[:, None]
+        if self.net.pooling == "max":
+            chosen = chosen + np.stack([tokens.argmax(axis=0) for tokens in sequences])
+        if self.net.pooling == "mean":
+            y = np.stack([tokens.mean(axis=0) for tokens in sequences])
+        else:
+            y = np.take_along_axis(h, chosen, axis=0)
+        norms = np.maximum(np.linalg.norm(y, axis=1, keepdims=True), MIN_NORM)
+        if self.net.normalize:
+            y /= norms
+        self._push((y, norms, chosen))
+        return y
+
+    def _pool_grad(self, dy: Array) -> Array:
+        y, norms, chosen = self.tape.pop()
+        if self.net.normalize:
+            dy = (dy - y * (dy * y).sum(axis=1, keepdims=True)) / norms
+        if self.net.pooling == "mean":
+            return np.repeat(dy / self.lengths[:, None].astype(dy.dtype), self.lengths, axis=0)
+        dh = np.zeros((self.lengths.sum(), self.net.width), dy.dtype)
+        np.put_along_axis(dh, chosen, dy, axis=0)
+        return dh

@@ -1,0 +1,78 @@
+"""Removal of a network's output layer, which turns a predictor into a feature extractor."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+
+import numpy as np
+
+from sparkdl._typing import Array, Shape
+from sparkdl.nn.containers.checkpointed import Checkpointed
+from sparkdl.nn.containers.graph import Graph
+from sparkdl.nn.containers.sequential import Concat, Sequential
+from sparkdl.nn.layer import Layer, kind_of
+from sparkdl.nn.layers.batch_ensemble import MemberDense
+from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.shape import Flatten
+from sparkdl.nn.layout import Constants
+from sparkdl.nn.losses.basic import MSE
+from sparkdl.nn.model import Model
+
+__all__ = ["find_linear_head", "remove_head"]
+
+
+def remove_head(model: Model, params: Array) -> tuple[Model, Array]:
+    """Return a model, with its parameters, that outputs the flattened input (N, D) of the final dense layer.
+
+    Parallel heads have their inputs concatenated. If the last layer with parameters is not dense, its output is used.
+    """
+    body = _cut(model.net, model.in_shape)
+    prefix, kept = f"{kind_of(type(body))}_0/", body.specs(model.in_shape)
+    constants = {prefix + name: value for name, value in model.layout.constants.items() if name in kept}
+    extractor = Model(Sequential([body, Flatten()]), MSE(), model.in_shape, Constants(constants) or None)
+    views, vec = model.layout.views(params), np.empty(extractor.layout.size, params.dtype)
+    for name, view in extractor.layout.views(vec).items():
+        view[...] = views[name.removeprefix(prefix)]
+    return extractor, vec
+
+
+def find_linear_head(net: Layer, prefix: str = "") -> str | None:
+    """Return the parameter prefix of the Dense layer that directly gives the network's output, if there is one."""
+    if isinstance(net, Sequential) and net.layers:
+        return find_linear_head(net.layers[-1], f"{prefix}{kind_of(type(net.layers[-1]))}_{len(net.layers) - 1}/")
+    if isinstance(net, Graph) and len(net.outputs) == 1 and (last := net.nodes[-1]).layer is not None:
+        return find_linear_head(last.layer, f"{prefix}{last.name}/")
+    return prefix if isinstance(net, Dense) else None
+
+
+def _cut(layer: Layer, in_shape: Shape) -> Layer:
+    """Remove the final dense layer and all that follows it, keeping the names of the other parameters."""
+    if isinstance(layer, Dense | MemberDense):
+        return Sequential(())
+    if isinstance(layer, Sequential):
+        for i, (_, child, shape) in reversed(list(enumerate(layer.children(in_shape)))):
+            if child.specs(shape):
+                return Sequential([*layer.layers[:i], _cut(child, shape), Flatten()])
+    if isinstance(layer, Checkpointed):
+        return Checkpointed(_cut(layer.block, in_shape))
+    if isinstance(layer, Concat):
+        branches = [_cut(branch, in_shape) for branch in layer.branches]
+        return Concat(branches) if all(len(branch.out_shape(in_shape)) == 1 for branch in branches) else layer
+    return _cut_graph(layer, in_shape) if isinstance(layer, Graph) else layer
+
+
+def _cut_graph(graph: Graph, in_shape: Shape) -> Graph:
+    """Walk back from the outputs, and make the first node with parameters on each path an output without its head."""
+    shapes = {name: shape for name, _, shape in graph.children(in_shape)}
+    uses = Counter(name for node in graph.nodes for name in (*node.inputs, node.shares))
+    outputs, nodes = list(graph.outputs), []
+    for node in reversed(graph.nodes):
+        if uses[node.name] or node.shares:
+            nodes.append(node)
+        elif node.layer is not None and node.layer.specs(shapes[node.name]):
+            nodes.append(replace(node, layer=_cut(node.layer, shapes[node.name])))
+        else:
+            uses.subtract(node.inputs)
+            outputs = [*node.inputs, *(name for name in outputs if name != node.name)]
+    return replace(graph, nodes=nodes[::-1], outputs=tuple(dict.fromkeys(outputs))) if nodes else graph

@@ -1,0 +1,177 @@
+"""The supported architectures: how a transformers configuration and its tensors map to sparkdl layers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+from sparkdl import nn
+from sparkdl._typing import Shape
+from sparkdl.errors import InvalidValueError
+from sparkdl.nn.layers.encoders import TOKEN_TABLE, TextEncoder, VisionTransformer
+
+__all__ = ["ARCHITECTURES", "Architecture", "TensorLink"]
+
+Config = Mapping[str, Any]
+
+ACTIVATIONS = {"gelu": "gelu", "gelu_new": "gelu_tanh", "gelu_pytorch_tanh": "gelu_tanh", "relu": "relu"}
+CHANNELS_LAST = (2, 3, 1, 0)  # (F, C, kh, kw) -> (kh, kw, C, F)
+BERT_BLOCK = {
+    "qkv": "attention.self.query attention.self.key attention.self.value",
+    "out": "attention.output.dense",
+    "norm1": "attention.output.LayerNorm",
+    "up": "intermediate.dense",
+    "down": "output.dense",
+    "norm2": "output.LayerNorm",
+}
+DISTILBERT_BLOCK = {
+    "qkv": "attention.q_lin attention.k_lin attention.v_lin",
+    "out": "attention.out_lin",
+    "norm1": "sa_layer_norm",
+    "up": "ffn.lin1",
+    "down": "ffn.lin2",
+    "norm2": "output_layer_norm",
+}
+VIT_BLOCK = BERT_BLOCK | {
+    "qkv": "attention.attention.query attention.attention.key attention.attention.value",
+    "norm1": "layernorm_before",
+    "norm2": "layernorm_after",
+}
+
+
+class TensorLink(NamedTuple):
+    """How a parameter is made from transformers tensors: concatenate `sources`, then transpose by `axes`.
+
+    `shape` is the shape after these two steps, if the parameter itself has another one.
+    """
+
+    parameter: str
+    sources: tuple[str, ...]
+    axes: tuple[int, ...] | None = None
+    shape: Shape | None = None
+
+
+class Architecture(NamedTuple):
+    """A model family. `prefix` starts the encoder's tensor names in checkpoints that also have a task head."""
+
+    model_class: str
+    prefix: str
+    modality: str
+    build: Callable[[Config], tuple[nn.Layer, list[TensorLink]]]
+
+
+def _require(config: Config, **supported: Any) -> None:
+    """Raise ValueError if an option is present and differs from its only supported value."""
+    for key, value in supported.items():
+        if config.get(key) not in (None, value):
+            raise InvalidValueError(f"{key} must be {value!r}; got {config[key]!r}")
+
+
+def _read_sizes(config: Config) -> dict[str, Any]:
+    """Read the arguments that all transformers share."""
+    _require(config, position_embedding_type="absolute", is_decoder=False, qkv_bias=True, pruned_heads={})
+    activation = config.get("hidden_act", "gelu")
+    return {
+        "width": config["hidden_size"],
+        "depth": config["num_hidden_layers"],
+        "heads": config["num_attention_heads"],
+        "hidden": config["intermediate_size"],
+        "activation": ACTIVATIONS.get(activation, activation),
+        "eps": config.get("layer_norm_eps", 1e-12),
+        "dropout": float(config.get("hidden_dropout_prob", 0.0)),
+    }
+
+
+def _link_module(path: str, *modules: str) -> Iterator[TensorLink]:
+    """Link the weight and bias of a dense or normalization layer."""
+    weights, biases = (tuple(f"{module}.{name}" for module in modules) for name in ("weight", "bias"))
+    if "norm" in path:
+        yield from (TensorLink(f"{path}/gamma", weights), TensorLink(f"{path}/beta", biases))
+    else:
+        yield from (TensorLink(f"{path}/W", weights, (1, 0)), TensorLink(f"{path}/b", biases))
+
+
+def _link_blocks(depth: int, stack: str, block: Mapping[str, str]) -> Iterator[TensorLink]:
+    for i in range(depth):
+        for name, modules in block.items():
+            yield from _link_module(f"block_{i}/{name}", *(f"{stack}.layer.{i}.{module}" for module in modules.split()))
+
+
+def _build_bert(
+    config: Config, stack: str = "encoder", block: Mapping[str, str] = BERT_BLOCK, first_position: int = 0
+) -> tuple[nn.Layer, list[TensorLink]]:
+    net = TextEncoder(
+        vocabulary=config["vocab_size"],
+        positions=config["max_position_embeddings"],
+        first_position=first_position,
+        token_types=config.get("type_vocab_size", 2),
+        **_read_sizes(config),
+    )
+    tables = {TOKEN_TABLE: "word", "positions": "position"} | ({"types": "token_type"} if net.token_types else {})
+    links = [TensorLink(name, (f"embeddings.{table}_embeddings.weight",)) for name, table in tables.items()]
+    return net, [*links, *_link_module("norm", "embeddings.LayerNorm"), *_link_blocks(net.depth, stack, block)]
+
+
+def _build_roberta(config: Config) -> tuple[nn.Layer, list[TensorLink]]:
+    return _build_bert(config, first_position=config.get("pad_token_id", 1) + 1)
+
+
+def _build_distilbert(config: Config) -> tuple[nn.Layer, list[TensorLink]]:
+    keys = {"hidden_size": "dim", "num_hidden_layers": "n_layers", "num_attention_heads": "n_heads"}
+    keys |= {"intermediate_size": "hidden_dim", "hidden_act": "activation", "hidden_dropout_prob": "dropout"}
+    as_bert = {**config, **{bert: config[key] for bert, key in keys.items()}, "type_vocab_size": 0}
+    return _build_bert(as_bert, "transformer", DISTILBERT_BLOCK)
+
+
+def _build_vit(config: Config) -> tuple[nn.Layer, list[TensorLink]]:
+    _require(config, num_channels=3)
+    net = VisionTransformer(patch=config["patch_size"], pooling="cls", **_read_sizes(config))
+    tokens, patches = 1 + (config["image_size"] // net.patch) ** 2, "embeddings.patch_embeddings.projection"
+    return net, [
+        TensorLink("class_token", ("embeddings.cls_token",), shape=(1, 1, net.width)),
+        TensorLink("positions", ("embeddings.position_embeddings",), shape=(1, tokens, net.width)),
+        TensorLink("patches/W", (f"{patches}.weight",), CHANNELS_LAST, (net.patch, net.patch, 3, net.width)),
+        TensorLink("patches/b", (f"{patches}.bias",)),
+        *_link_module("norm", "layernorm"),
+        *_link_blocks(net.depth, "encoder", VIT_BLOCK),
+    ]
+
+
+def _build_resnet(config: Config) -> tuple[nn.Layer, list[TensorLink]]:
+    _require(config, num_channels=3, hidden_act="relu", downsample_in_first_stage=False, downsample_in_bottleneck=False)
+    links = list[TensorLink]()
+
+    def conv_norm(path: str, at: int, module: str, filters: int, kernel: int, stride: int) -> list[nn.Layer]:
+        """Build and link a convolution and its BatchNorm at position `at` of the Sequential `path`."""
+        norm, source = f"{path}batch_norm_{at + 1}", f"{module}.normalization"
+        links.append(TensorLink(f"{path}conv2d_{at}/W", (f"{module}.convolution.weight",), CHANNELS_LAST))
+        links.extend(_link_module(norm, source))
+        links.extend(TensorLink(f"{norm}/{name}", (f"{source}.running_{name}",)) for name in ("mean", "var"))
+        return [nn.Conv2D(filters, kernel, stride, kernel // 2, bias=False), nn.BatchNorm()]
+
+    channels = config["embedding_size"]
+    layers = [*conv_norm("", 0, "embedder.embedder", channels, 7, 2), nn.ReLU(), nn.MaxPool2D(3, 2, 1)]
+    for stage, (width, depth) in enumerate(zip(config["hidden_sizes"], config["depths"], strict=True)):
+        for i in range(depth):
+            path, module = f"residual_{len(layers)}", f"encoder.stages.{stage}.layers.{i}"
+            stride, body, shortcut = 2 if stage and not i else 1, list[nn.Layer](), None
+            convs = [(width, 3, stride), (width, 3, 1)]
+            if config["layer_type"] == "bottleneck":
+                convs = [(width // 4, 1, 1), (width // 4, 3, stride), (width, 1, 1)]
+            for j, conv in enumerate(convs):
+                body += [*conv_norm(f"{path}/body/", len(body), f"{module}.layer.{j}", *conv), nn.ReLU()]
+            if stride > 1 or channels != width:
+                shortcut = nn.Sequential(conv_norm(f"{path}/shortcut/", 0, f"{module}.shortcut", width, 1, stride))
+            layers += [nn.Residual(nn.Sequential(body[:-1]), shortcut), nn.ReLU()]
+            channels = width
+    return nn.Sequential([*layers, nn.GlobalAvgPool()]), links
+
+
+ARCHITECTURES = {  # by the model_type in config.json
+    "bert": Architecture("BertModel", "bert.", "text", _build_bert),
+    "distilbert": Architecture("DistilBertModel", "distilbert.", "text", _build_distilbert),
+    "roberta": Architecture("RobertaModel", "roberta.", "text", _build_roberta),
+    "xlm-roberta": Architecture("XLMRobertaModel", "roberta.", "text", _build_roberta),
+    "resnet": Architecture("ResNetModel", "resnet.", "image", _build_resnet),
+    "vit": Architecture("ViTModel", "vit.", "image", _build_vit),
+}

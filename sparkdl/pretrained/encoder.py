@@ -1,0 +1,248 @@
+"""A pretrained encoder with its weights and preprocessing."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import logging
+import os
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any, Literal
+
+import numpy as np
+
+from sparkdl import nn
+from sparkdl._compat import check_format_version
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import ConfigError, InvalidTypeError, ModelFormatError
+from sparkdl.fields import check_choice
+from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer
+from sparkdl.nn.transforms.quantize import int8_weights
+from sparkdl.ops.int8 import Int8Matrix
+from sparkdl.pretrained.architectures import ARCHITECTURES, TensorLink
+from sparkdl.pretrained.images import ImageProcessor
+from sparkdl.pretrained.source import WEIGHTS
+from sparkdl.pretrained.tokenizer import Tokenizer
+from sparkdl.pretrained.weights import merge_adapters, to_transformers
+from sparkdl.storage.files import Files
+from sparkdl.storage.filesystems import open_files
+from sparkdl.storage.folders import publish_folder
+from sparkdl.storage.tensors import pack, under
+
+__all__ = ["CONFIG", "Encoder"]
+
+log = logging.getLogger(__name__)
+
+CONFIG = "config.json"
+FORMAT_VERSION = 1
+LORA_RANK = 8
+BATCH_TEXTS = 4096  # tokenized and sorted by length together
+BATCH_PIXELS = 8 * 224 * 224
+
+
+@dataclass(frozen=True, eq=False)
+class Encoder:
+    """A pretrained network that maps a text or an image to a vector. Returned by `sparkdl.pretrained.load`.
+
+    Attributes:
+        name: The Hub name or folder that it was loaded from.
+        revision: The Hub commit, or a hash of the folder's files.
+        net: The network.
+        processor: Converts texts or images to the network's input.
+        configs: The model's JSON configuration files by name, kept for `export`.
+        weights: The network's parameters by name.
+        pooler: Tensors of BERT's pooler layer, which is unused and kept for `export`.
+    """
+
+    name: str
+    revision: str
+    net: TextEncoder | ImageEncoder = field(repr=False)
+    processor: Tokenizer | ImageProcessor
+    configs: Mapping[str, Any] = field(repr=False)
+    weights: Mapping[str, Any] = field(default_factory=dict, repr=False)
+    pooler: Mapping[str, Array] = field(default_factory=dict, repr=False)
+
+    @property
+    def modality(self) -> Literal["text", "image"]:
+        """The kind of value that the encoder takes."""
+        return "text" if isinstance(self.processor, Tokenizer) else "image"
+
+    @property
+    def in_shape(self) -> Shape:
+        """Shape of one sample of the network's input."""
+        processor = self.processor
+        return (processor.max_length,) if isinstance(processor, Tokenizer) else (processor.size, processor.size, 3)
+
+    @property
+    def dim(self) -> int:
+        """Length of an embedding."""
+        return self.net.out_shape(self.in_shape)[0]
+
+    @property
+    def links(self) -> list[TensorLink]:
+        """The correspondence between the network's parameters and the tensors of transformers."""
+        config, prefix = self.configs[CONFIG], "" if self.modality == "text" else "body/"
+        _, links = ARCHITECTURES[config["model_type"]].build(config)
+        return [link._replace(parameter=prefix + link.parameter) for link in links]
+
+    def encode(self, values: Iterable[str | bytes | Array | None]) -> Array:
+        """Compute the embeddings of texts or images in this process. A warning counts the truncated texts.
+
+        Args:
+            values: Strings, or images as file contents or uint8 arrays (H, W, C).
+
+        Returns:
+            A float32 array (N, dim). None and blank text give zero vectors.
+
+        Raises:
+            DataError: If a value has the wrong type or an image cannot be decoded.
+        """
+        if isinstance(values, str | bytes):
+            raise InvalidTypeError("encode takes a list of values; got a single one. Write encode([value]).")
+        remaining: Any = iter(values)
+        chunks, truncated = [np.empty((0, self.dim), np.float32)], 0
+        while batch := list(itertools.islice(remaining, self._batch_rows)):
+            if isinstance(self.processor, Tokenizer):
+                tokens = self.processor.tokenize(batch)
+                truncated += int(tokens.truncated.sum())
+                chunks.append(self.embed(tokens.padded()))
+            else:
+                chunks.append(self.embed(self.processor(batch)))
+                chunks[-1][[image is None for image in batch]] = 0
+        if truncated:
+            log.warning("%d of %d texts were truncated to %d tokens", truncated, sum(map(len, chunks)), *self.in_shape)
+        return np.concatenate(chunks)
+
+    def embed(self, x: Array) -> Array:
+        """Run the network on inputs that are already preprocessed.
+
+        Args:
+            x: The output of `processor`.
+
+        Returns:
+            A float32 array (N, dim).
+        """
+        tree = dict[str, Any]()
+        for name, value in self._require_weights().items():
+            node, (*path, leaf) = tree, name.split("/")
+            for part in path:
+                node = node.setdefault(part, {})
+            node[leaf] = value
+        y, step = np.empty((len(x), self.dim), np.float32), self._batch_rows
+        for start in range(0, len(x), step):
+            y[start : start + step] = self.net.forward(tree, x[start : start + step], nn.Ctx(keep=False))[0]
+        return y
+
+    def layer(self, tune: str) -> TextEncoder | ImageEncoder:
+        """Return the network in the form that is fine-tuned.
+
+        Args:
+            tune: "lora" adds adapters of rank 8. "full" and "frozen" leave the network unchanged.
+
+        Returns:
+            The layer, which holds no weights.
+
+        Raises:
+            ConfigError: If LoRA is requested for a ResNet.
+        """
+        check_choice("Encoder.layer", "tune", tune, ("frozen", "lora", "full"))
+        if tune != "lora":
+            return self.net
+        if isinstance(self.net, TextEncoder):
+            return replace(self.net, lora_rank=LORA_RANK)
+        if isinstance(self.net.body, VisionTransformer):
+            return replace(self.net, body=replace(self.net.body, lora_rank=LORA_RANK))
+        raise ConfigError(f'tune="lora" needs a transformer, but {self.name!r} is a ResNet. Use "frozen" or "full".')
+
+    def quantized(self) -> Encoder:
+        """Return a faster copy with int8 weights in its transformer blocks. A ResNet is unchanged."""
+        return replace(self, weights={**self.weights, **int8_weights(self.net, self.in_shape, self._float_weights())})
+
+    def with_weights(self, weights: Mapping[str, Array]) -> Encoder:
+        """Replace the weights with fine-tuned ones.
+
+        Args:
+            weights: The parameters of `layer(tune)` by name. LoRA adapters are merged into their matrices.
+
+        Returns:
+            A new encoder.
+        """
+        return replace(self, weights=merge_adapters(weights))
+
+    def without_weights(self) -> Encoder:
+        """Return a small copy that can only preprocess, for a model that holds the fine-tuned weights itself."""
+        return replace(self, weights={})
+
+    def export(self, path: str | os.PathLike[str], overwrite: bool = False, *, files: Files | None = None) -> None:
+        """Write a folder that `transformers.AutoModel.from_pretrained` and `sparkdl.pretrained.load` can read.
+
+        Args:
+            path: Local path or URL of the folder.
+            overwrite: Replace an existing exported model, once the new one is completely written.
+            files: The file system. By default it is chosen from `path`.
+
+        Raises:
+            ConfigError: If the path exists and `overwrite` is false, or it holds something other than a model.
+        """
+        path = os.fspath(path)
+        files = files or open_files(path)
+        if files.exists(path) and not (overwrite and files.exists(f"{path}/{CONFIG}")):
+            raise ConfigError(f"{path} exists. Choose another path, or pass overwrite=True if it is an exported model.")
+        config = {key: value for key, value in self.configs[CONFIG].items() if key not in ("dtype", "torch_dtype")}
+        config["architectures"] = [ARCHITECTURES[config["model_type"]].model_class]
+        configs = {**self.configs, CONFIG: config}
+        contents = {name: json.dumps(value, indent=2).encode() for name, value in configs.items()}
+        if isinstance(self.processor, Tokenizer):
+            contents["tokenizer.json"] = self.processor.definition.encode()
+        tensors = {**to_transformers(self._float_weights(), self.links), **self.pooler}
+        publish_folder(files, path, contents | {WEIGHTS: pack(tensors, metadata={"format": "pt"})}, overwrite)
+
+    def to_tensors(self) -> dict[str, Array]:
+        """Return the whole encoder as named arrays, to be stored in a safetensors file."""
+        record = {"format_version": FORMAT_VERSION, "name": self.name, "revision": self.revision}
+        record |= {"net": nn.encode(self.net), "processor": asdict(self.processor), "configs": self.configs}
+        tensors: dict[str, Array] = {"description": np.frombuffer(json.dumps(record).encode(), np.uint8)}
+        for name, value in self.weights.items():
+            if isinstance(value, Int8Matrix):
+                tensors |= {f"weights/{name}": value.whole, f"scales/{name}": value.scale}
+            else:
+                tensors[f"weights/{name}"] = value
+        return tensors | {f"pooler/{name}": value for name, value in self.pooler.items()}
+
+    @classmethod
+    def from_tensors(cls, tensors: Mapping[str, Array]) -> Encoder:
+        """Rebuild an encoder without any download.
+
+        Args:
+            tensors: The output of `to_tensors`.
+
+        Returns:
+            The encoder.
+
+        Raises:
+            ModelFormatError: If the arrays are damaged or were written by a newer release.
+        """
+        try:
+            record = json.loads(tensors["description"].tobytes())
+            check_format_version(record, FORMAT_VERSION, "The stored encoder")
+            net: Any = nn.decode_layer(record["net"])
+            processor = (Tokenizer if isinstance(net, TextEncoder) else ImageProcessor)(**record["processor"])
+            weights: dict[str, Any] = under("weights/", tensors)
+            weights |= {name: Int8Matrix.of(weights[name], scale) for name, scale in under("scales/", tensors).items()}
+            pooler = under("pooler/", tensors)
+            return cls(record["name"], record["revision"], net, processor, record["configs"], weights, pooler)
+        except (ValueError, KeyError, TypeError) as e:
+            raise ModelFormatError(f"The stored encoder is damaged: {type(e).__name__}: {e}") from e
+
+    @property
+    def _batch_rows(self) -> int:
+        return BATCH_TEXTS if self.modality == "text" else max(1, BATCH_PIXELS // self.in_shape[0] ** 2)
+
+    def _require_weights(self) -> Mapping[str, Any]:
+        if not self.weights:
+            raise ConfigError(f"This copy of {self.name!r} has no weights. Call get_encoder on the trained model.")
+        return self.weights
+
+    def _float_weights(self) -> dict[str, Array]:
+        return {name: np.asarray(value) for name, value in self._require_weights().items()}

@@ -1,0 +1,191 @@
+"""Loading and validation of a pretrained encoder."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from dataclasses import replace
+from typing import Any
+
+from sparkdl.errors import ConfigError, InvalidValueError
+from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder
+from sparkdl.pretrained import timm
+from sparkdl.pretrained.architectures import ARCHITECTURES
+from sparkdl.pretrained.encoder import CONFIG, Encoder
+from sparkdl.pretrained.images import ImageProcessor
+from sparkdl.pretrained.source import ModelSource, import_extra
+from sparkdl.pretrained.tokenizer import Tokenizer
+from sparkdl.pretrained.weights import from_transformers
+
+__all__ = ["load"]
+
+PREPROCESSOR, SENTENCE_CONFIG = "preprocessor_config.json", "sentence_bert_config.json"
+TOKENIZER_CONFIG, MODULES = "tokenizer_config.json", "modules.json"
+POOLING_MODES = {"mean_tokens": "mean", "cls_token": "cls", "max_tokens": "max"}
+MIN_LENGTH = 3  # two special tokens and one of the text
+MAX_IMAGE_SIZE = 2048
+UNCROPPED_SIZE = 384  # from this size on, transformers stretches a ResNet's input instead of cropping it
+
+
+def load(
+    name: str | os.PathLike[str],
+    revision: str | None = None,
+    max_length: int | None = None,
+    image_size: int | None = None,
+) -> Encoder:
+    """Load a BERT, DistilBERT, RoBERTa, XLM-RoBERTa, ResNet or ViT model as an encoder.
+
+    Only JSON, vocabulary and safetensors files are read. No code of the model is run.
+
+    Args:
+        name: A local folder, or a name on the Hugging Face Hub such as "sentence-transformers/all-MiniLM-L6-v2".
+        revision: Branch, tag or commit on the Hub. Defaults to the main branch.
+        max_length: Token count at which text is truncated. Defaults to the model's own limit.
+        image_size: Side in pixels to which a ResNet's images are resized. Defaults to its training size.
+
+    Returns:
+        The encoder, with its weights and preprocessing.
+
+    Raises:
+        ConfigError: If the model is unknown, unsupported or damaged, or cannot be downloaded.
+        MissingDependencyError: If the `pretrained` extra is not installed.
+    """
+    source = ModelSource(os.fspath(name), revision)
+    try:
+        return _load_encoder(source, max_length, image_size)
+    except ConfigError:
+        raise
+    except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, OSError) as e:
+        problem = f"its configuration has no {e}" if isinstance(e, KeyError) else str(e).rstrip(".")
+        raise ConfigError(f"Cannot use the encoder {source.name!r}: {problem}.") from e
+
+
+def _load_encoder(source: ModelSource, max_length: int | None, image_size: int | None) -> Encoder:
+    """Check the small files first, so that an unsupported model's weights are not downloaded."""
+    configs = _read_config(source)
+    architecture = ARCHITECTURES[configs[CONFIG]["model_type"]]
+    body, _ = architecture.build(configs[CONFIG])
+    option, value = ("image_size", image_size) if architecture.modality == "text" else ("max_length", max_length)
+    if value is not None:
+        raise InvalidValueError(f"{option} does not apply to {architecture.modality} models")
+    if isinstance(body, TextEncoder):
+        net = replace(body, **_read_pooling(source, configs))
+        encoder = Encoder(source.name, "", net, _read_tokenizer(source, configs, net, max_length), configs)
+    else:
+        processor = _read_image_processor(source, configs, image_size)
+        image_net = ImageEncoder(body, processor.size, *_read_pixel_statistics(configs[PREPROCESSOR]))
+        encoder = Encoder(source.name, "", image_net, processor, configs)
+    tensors = {_normalize_name(name, architecture.prefix): value for name, value in source.read_weights().items()}
+    weights = from_transformers(tensors, encoder.links, encoder.net.specs(encoder.in_shape))
+    pooler = {name: value for name, value in tensors.items() if name.startswith("pooler.")}
+    return replace(encoder, revision=source.revision, weights=weights, pooler=pooler)
+
+
+def _normalize_name(name: str, prefix: str) -> str:
+    """Convert a tensor name of timm, of a model with a task head or of the first BERT models to the usual one."""
+    name = timm.convert_name(name).removeprefix(prefix)
+    return re.sub(r"\.beta$", ".bias", re.sub(r"\.gamma$", ".weight", name))
+
+
+def _read_config(source: ModelSource) -> dict[str, Any]:
+    """Read config.json, check that the architecture is supported, and return the configurations by file name."""
+    if (config := source.read_json(CONFIG)) is None:
+        raise InvalidValueError(f"it has no {CONFIG}. Check the model's name or folder")
+    if config.get("architecture") in timm.RESNETS and not config.get("model_args"):
+        return dict(zip((CONFIG, PREPROCESSOR), timm.convert_config(config), strict=True))
+    if config.get("model_type") not in ARCHITECTURES:
+        raise InvalidValueError(
+            f"the architecture {config.get('architecture') or config.get('model_type')!r} is not supported. Choose a "
+            f"model of type {', '.join(ARCHITECTURES)}, or timm's {', '.join(timm.RESNETS)}"
+        )
+    if config.get("auto_map"):
+        raise InvalidValueError("it needs its own Python code (auto_map), which is never run. Choose another model")
+    return {CONFIG: config}
+
+
+def _read_pooling(source: ModelSource, configs: dict[str, Any]) -> dict[str, Any]:
+    """Return the pooling arguments of a sentence-transformers model, and add its files to `configs`."""
+    arguments = dict[str, Any]()
+    if (modules := source.read_json(MODULES)) is None:
+        return arguments
+    configs |= {MODULES: modules, SENTENCE_CONFIG: source.read_json(SENTENCE_CONFIG) or {}}
+    for module in modules:
+        kind, filename = module["type"].rpartition(".")[2], f"{module['path']}/{CONFIG}"
+        if kind == "Pooling":
+            options = configs[filename] = source.read_json(filename) or {}
+            flags = [key.removeprefix("pooling_mode_") for key in options if "pooling_mode_" in key and options[key]]
+            mode = str(options.get("pooling_mode") or " and ".join(POOLING_MODES.get(flag, flag) for flag in flags))
+            if mode not in POOLING_MODES.values():
+                raise InvalidValueError(f"{filename} must select one of mean, cls and max pooling; got {mode!r}")
+            arguments["pooling"] = mode
+        elif kind == "Normalize":
+            arguments["normalize"] = True
+        elif kind != "Transformer":
+            raise InvalidValueError(f"the sentence-transformers module {kind} is not supported. Choose another model")
+    return arguments
+
+
+def _read_tokenizer(
+    source: ModelSource, configs: dict[str, Any], net: TextEncoder, max_length: int | None
+) -> Tokenizer:
+    """Build the tokenizer, and add its configuration to `configs`."""
+    options, sentence = source.read_json(TOKENIZER_CONFIG) or {}, configs.get(SENTENCE_CONFIG, {})
+    limit = net.positions - net.first_position
+    if max_length is None:
+        max_length = int(min(sentence.get("max_seq_length") or options.get("model_max_length") or limit, limit))
+    if not isinstance(max_length, int) or not MIN_LENGTH <= max_length <= limit:
+        raise InvalidValueError(f"max_length must be an integer from {MIN_LENGTH} to {limit}; got {max_length!r}")
+    configs[TOKENIZER_CONFIG], sentence["max_seq_length"] = options | {"model_max_length": max_length}, max_length
+    definition = source.read_json("tokenizer.json") or _convert_vocabulary(source, options)
+    if (normalizer := definition.get("normalizer")) and normalizer["type"] == "BertNormalizer":
+        normalizer["lowercase"] = options.get("do_lower_case", normalizer["lowercase"])  # as transformers does
+    tokenizer = Tokenizer(json.dumps(definition), max_length, bool(sentence.get("do_lower_case")))
+    if (size := tokenizer.vocabulary_size) > net.vocabulary:
+        raise InvalidValueError(f"its tokenizer has {size:,} tokens, but the model embeds only {net.vocabulary:,}")
+    return tokenizer
+
+
+def _convert_vocabulary(source: ModelSource, options: dict[str, Any]) -> Any:
+    """Build the content of tokenizer.json for an older BERT model that has only vocab.txt."""
+    is_wordpiece = re.fullmatch(r"(Distil)?BertTokenizer(Fast)?", options.get("tokenizer_class") or "BertTokenizer")
+    if not is_wordpiece or (data := source.read("vocab.txt")) is None:
+        raise InvalidValueError("it has no tokenizer.json. Write one with the tokenizer's save_pretrained method")
+    tokenizer = import_extra("tokenizers").BertWordPieceTokenizer(
+        {line.decode(): i for i, line in enumerate(data.splitlines())},
+        handle_chinese_chars=options.get("tokenize_chinese_chars", True),
+        strip_accents=options.get("strip_accents"),
+    )
+    return json.loads(tokenizer.to_str())
+
+
+def _read_image_processor(source: ModelSource, configs: dict[str, Any], image_size: int | None) -> ImageProcessor:
+    """Build the image processor, and add its configuration to `configs`."""
+    config, options = configs[CONFIG], configs.get(PREPROCESSOR) or source.read_json(PREPROCESSOR)
+    if options is None:
+        raise InvalidValueError(
+            f"it has no {PREPROCESSOR}. Write one with the image processor's save_pretrained method"
+        )
+    if options.get("do_center_crop"):
+        raise InvalidValueError(f"do_center_crop in {PREPROCESSOR} is not supported")
+    configs[PREPROCESSOR] = options
+    if config["model_type"] == "vit":
+        if image_size not in (None, config["image_size"]):
+            raise InvalidValueError(f"image_size must be {config['image_size']} for this ViT; got {image_size}")
+        return ImageProcessor(config["image_size"], None, options.get("resample", 2))
+    size = options["size"] if image_size is None else image_size
+    size = size["shortest_edge"] if isinstance(size, dict) else size
+    if not isinstance(size, int) or not 1 <= size <= MAX_IMAGE_SIZE:
+        raise InvalidValueError(f"image_size must be an integer from 1 to {MAX_IMAGE_SIZE}; got {size!r}")
+    options["size"] = {"shortest_edge": size}
+    shorter_side = int(size / (options.get("crop_pct") or 0.875)) if size < UNCROPPED_SIZE else None
+    return ImageProcessor(size, shorter_side, options.get("resample", 3))
+
+
+def _read_pixel_statistics(options: dict[str, Any]) -> list[tuple[float, ...]]:
+    """Return each channel's mean and standard deviation, for pixels from 0 to 255."""
+    scale = options.get("rescale_factor", 1 / 255) if options.get("do_rescale", True) else 1.0
+    statistics = [options.get(key, [0.5] * 3) for key in ("image_mean", "image_std")]
+    if not options.get("do_normalize", True):
+        statistics = [[0.0] * 3, [1.0] * 3]
+    return [(red / scale, green / scale, blue / scale) for red, green, blue in statistics]

@@ -1,0 +1,105 @@
+"""Conversion of text to the token IDs that `nn.TextEncoder` takes."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.errors import DataError, InvalidValueError
+from sparkdl.pretrained.source import import_extra
+
+__all__ = ["Tokenizer", "Tokens"]
+
+MAX_CHARS_PER_TOKEN = 100  # longer text is cut before it is tokenized, which bounds the time per row
+
+
+class Tokens(NamedTuple):
+    """The tokens of N texts.
+
+    Attributes:
+        ids: The concatenated token IDs plus one, so that 0 is free for padding.
+        lengths: Token count (N,) of each text, including special tokens. It is 0 for missing or blank text.
+        truncated: Mask (N,) of the texts that were cut to the maximum length.
+    """
+
+    ids: Array
+    lengths: Array
+    truncated: Array
+
+    def padded(self, length: int | None = None) -> Array:
+        """Arrange the IDs as a zero-padded matrix.
+
+        Args:
+            length: Number of columns. Defaults to the longest text's token count.
+
+        Returns:
+            The IDs, of shape (N, length).
+        """
+        x = np.zeros((len(self.lengths), length or self.lengths.max(initial=1)), np.int32)
+        x[np.arange(x.shape[1]) < self.lengths[:, None]] = self.ids
+        return x
+
+
+@dataclass(frozen=True)
+class Tokenizer:
+    """A pretrained model's tokenizer. Calling it on N texts gives zero-padded IDs (N, max_length).
+
+    Args:
+        definition: Content of the model's tokenizer.json.
+        max_length: Largest token count of a text, including special tokens.
+        lowercase: Whether to convert text to lower case first.
+    """
+
+    definition: str = field(repr=False)
+    max_length: int
+    lowercase: bool = False
+
+    def __call__(self, texts: Iterable[str | None]) -> Array:
+        return self.tokenize(texts).padded(self.max_length)
+
+    @property
+    def vocabulary_size(self) -> int:
+        """Number of distinct tokens."""
+        return int(_build_tokenizer(self.definition, self.max_length).get_vocab_size())
+
+    def tokenize(self, texts: Iterable[str | None]) -> Tokens:
+        """Split texts into tokens, ignoring surrounding whitespace.
+
+        Args:
+            texts: Strings, with None for missing values.
+
+        Returns:
+            The tokens of all texts.
+
+        Raises:
+            DataError: If a value is not a string.
+        """
+        tokenizer, max_chars = _build_tokenizer(self.definition, self.max_length), MAX_CHARS_PER_TOKEN * self.max_length
+        ids, lengths, truncated = list[int](), list[int](), list[bool]()
+        for value in texts:  # one by one, since encode_batch would use the cores of other Spark tasks
+            if not isinstance(value, str | None):
+                raise DataError(f"A text encoder takes strings or None; got {type(value).__name__}.")
+            text = (value or "").strip()
+            encoding = tokenizer.encode(text[:max_chars].lower() if self.lowercase else text[:max_chars])
+            row = encoding.ids if text else []
+            ids += row
+            lengths.append(len(row))
+            truncated.append(len(text) > max_chars or bool(encoding.overflowing))
+        return Tokens(np.array(ids, np.int32) + 1, np.array(lengths, np.int64), np.array(truncated, bool))
+
+
+@functools.lru_cache(maxsize=4)
+def _build_tokenizer(definition: str, max_length: int) -> Any:
+    library = import_extra("tokenizers")
+    try:
+        tokenizer = library.Tokenizer.from_str(definition)
+    except Exception as e:  # the library raises plain Exception
+        raise InvalidValueError(f"tokenizer.json cannot be read: {e}") from e
+    tokenizer.no_padding()
+    tokenizer.enable_truncation(max_length)
+    return tokenizer

@@ -1,0 +1,53 @@
+"""Conversion of weights between the tensors of transformers and the parameters of sparkdl's layers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.errors import InvalidValueError
+from sparkdl.nn import ParamSpec
+from sparkdl.nn.layers.encoders import TOKEN_TABLE
+from sparkdl.nn.layers.packed_transformer import LORA_SCALE
+from sparkdl.pretrained.architectures import TensorLink
+
+__all__ = ["from_transformers", "merge_adapters", "to_transformers"]
+
+
+def from_transformers(
+    tensors: dict[str, Array], links: Iterable[TensorLink], specs: Mapping[str, ParamSpec]
+) -> dict[str, Array]:
+    """Build the parameters, removing the tensors that they use from `tensors`. Raise ValueError if one is wrong."""
+    weights = {}
+    for name, sources, axes, shape in links:
+        if missing := [source for source in sources if source not in tensors]:
+            raise InvalidValueError(f"the weights have no floating-point tensor {missing[0]}")
+        parts = [tensors.pop(source) for source in sources]
+        padding_row = [np.zeros_like(parts[0][:1])] if name == TOKEN_TABLE else []
+        value = np.concatenate([*padding_row, *parts])
+        value = value.transpose(axes) if axes else value
+        if value.shape != (shape or specs[name].shape):
+            raise InvalidValueError(f"the shape {parts[0].shape} of {sources[0]} does not match config.json")
+        weights[name] = np.ascontiguousarray(value).reshape(specs[name].shape)
+    return weights
+
+
+def to_transformers(weights: Mapping[str, Array], links: Iterable[TensorLink]) -> dict[str, Array]:
+    """Convert parameters back to the tensors that `from_transformers` made them from."""
+    tensors = dict[str, Array]()
+    for name, sources, axes, shape in links:
+        value = weights[name][1:] if name == TOKEN_TABLE else weights[name]
+        value = value.reshape(shape or value.shape)
+        value = value.transpose(np.argsort(axes).tolist()) if axes else value
+        tensors.update(zip(sources, np.split(value, len(sources)), strict=True))
+    return tensors
+
+
+def merge_adapters(weights: Mapping[str, Array]) -> dict[str, Array]:
+    """Return float32 parameters in which each LoRA adapter is added to its weight matrix and removed."""
+    merged = {name: np.asarray(value, np.float32) for name, value in weights.items()}
+    for path in [name.removesuffix("lora_A") for name in merged if name.endswith("/lora_A")]:
+        merged[f"{path}W"] = merged[f"{path}W"] + LORA_SCALE * merged.pop(f"{path}lora_A") @ merged.pop(f"{path}lora_B")
+    return merged

@@ -1,0 +1,91 @@
+"""Tiny random models written by transformers. `python -m tests.support.pretrained` rewrites the golden ones."""
+
+from __future__ import annotations
+
+import io
+import json
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from PIL import Image
+
+GOLDEN = Path(__file__).parents[1] / "golden" / "pretrained"
+TEXTS = ["My card has not arrived", "why?", "the fee for my transfer is wrong, very wrong", "Café 東京", "how?"]
+SIZES = {"hidden_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2, "intermediate_size": 24}
+WORDS = ["my", "card", "has", "not", "the", "fee", "is", "wrong", "why", "how", "good", "bad"]
+LETTERS = "abcdefghijklmnopqrstuvwxyz0123456789?,."
+
+
+def make_images() -> list[bytes]:
+    """Return PNG files of different shapes, one of them gray."""
+    files = []
+    for seed, shape in enumerate([(40, 57, 3), (33, 20, 3), (24, 24)]):
+        buffer = io.BytesIO()
+        Image.fromarray(np.random.default_rng(seed).integers(0, 256, shape, np.uint8)).save(buffer, "PNG")
+        files.append(buffer.getvalue())
+    return files
+
+
+def _build_text_model(kind: str) -> tuple[Any, Any]:
+    import transformers as hf
+
+    if kind.endswith("roberta"):
+        specials, sizes = ["<s>", "<pad>", "</s>", "<unk>", "<mask>"], {"vocab_size": 64, "type_vocab_size": 1, **SIZES}
+        if kind == "roberta":
+            tokenizer = hf.RobertaTokenizer({token: i for i, token in enumerate([*specials, "Ġ", *LETTERS])}, [])
+            return hf.RobertaForMaskedLM(hf.RobertaConfig(max_position_embeddings=34, **sizes)), tokenizer
+        tokenizer = hf.XLMRobertaTokenizer([(token, -1.0) for token in [*specials, "▁", *LETTERS, *WORDS]])
+        config = hf.XLMRobertaConfig(max_position_embeddings=34, hidden_act="gelu_new", layer_norm_eps=1e-3, **sizes)
+        return hf.XLMRobertaModel(config), tokenizer
+    tokens = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *WORDS, *LETTERS, *(f"##{c}" for c in LETTERS)]
+    vocabulary = {token: i for i, token in enumerate(tokens)}
+    sizes = {"vocab_size": len(tokens), "max_position_embeddings": 32}
+    if kind == "bert":
+        return hf.BertModel(hf.BertConfig(**sizes, **SIZES)), hf.BertTokenizer(vocabulary)
+    config = hf.DistilBertConfig(dim=16, n_layers=2, n_heads=2, hidden_dim=24, activation="relu", **sizes)
+    return hf.DistilBertForSequenceClassification(config), hf.DistilBertTokenizer(vocabulary)
+
+
+def _build_image_model(kind: str) -> tuple[Any, Any]:
+    import transformers as hf
+
+    if kind == "vit":
+        config = hf.ViTConfig(image_size=16, patch_size=4, **SIZES)
+        return hf.ViTForImageClassification(config), hf.ViTImageProcessorPil(size={"height": 16, "width": 16})
+    block = "basic" if kind == "resnet" else "bottleneck"
+    config = hf.ResNetConfig(embedding_size=8, hidden_sizes=[8, 16], depths=[2, 1], layer_type=block)
+    processor = hf.ConvNextImageProcessorPil(size={"shortest_edge": 16}, image_mean=[0.3, 0.4, 0.5])
+    return hf.ResNetForImageClassification(config), processor
+
+
+def write_model(kind: str, folder: Path) -> tuple[Any, Any]:
+    """Save a model in which every tensor is random. Return its encoder and its tokenizer or image processor."""
+    import torch
+
+    torch.manual_seed(0)
+    model, processor = _build_text_model(kind) if "bert" in kind else _build_image_model(kind)
+    for tensor in model.state_dict().values():
+        if tensor.is_floating_point():
+            tensor += torch.randn_like(tensor) * (0.2 if tensor.ndim == 2 else 0.05)
+    model.save_pretrained(folder)
+    processor.save_pretrained(folder)
+    return model.base_model.eval(), processor
+
+
+def run_transformers(model: Any, processor: Any, values: list[Any], max_length: int = 32) -> Any:
+    """Embed texts (padded, with mean pooling) or image files with transformers."""
+    if isinstance(values[0], str):
+        batch = processor(values, padding=True, truncation=True, max_length=max_length, return_tensors="pt")
+        mask = batch.attention_mask[..., None]
+        return (model(batch.input_ids, attention_mask=batch.attention_mask).last_hidden_state * mask).sum(1) / mask.sum(
+            1
+        )
+    output = model(**processor([Image.open(io.BytesIO(v)).convert("RGB") for v in values], return_tensors="pt"))
+    return output.last_hidden_state[:, 0] if model.config.model_type == "vit" else output.pooler_output.flatten(1)
+
+
+if __name__ == "__main__":
+    inputs = {"bert": TEXTS, "resnet": make_images()}
+    outputs = {k: run_transformers(*write_model(k, GOLDEN / k), values).tolist() for k, values in inputs.items()}
+    (GOLDEN / "outputs.json").write_text(json.dumps(outputs) + "\n", encoding="utf-8")
