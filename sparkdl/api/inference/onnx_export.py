@@ -10,7 +10,7 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.data import DataInfo, Number, Preprocess, TableEncoder
 from sparkdl.data.tabular.column_types import Time
-from sparkdl.data.tabular.features import ROUNDS, CategoryFeature, Feature, NumberFeature, StepsFeature
+from sparkdl.data.tabular.features import ROUNDS, CategoryFeature, Feature, NumberFeature, StepsFeature, TimeFeature
 from sparkdl.data.tabular.vocabulary import FIRST, MISSING, UNSEEN
 from sparkdl.nn import (
     BinaryCrossEntropy,
@@ -67,6 +67,8 @@ def describe_inputs(data: DataInfo, input_dtype: str = "auto") -> dict[str, Any]
 def _describe_feature(feature: Feature) -> dict[str, Any]:
     kind = feature.column.kind
     entry: dict[str, Any] = {"kind": type(kind).__name__.lower()}
+    if isinstance(feature, TimeFeature) and feature.knots:
+        entry["trend"] = {"microseconds": list(feature.knots), "values": feature.ranks.tolist()}
     if isinstance(kind, Time):
         return entry | {
             "parts": list(kind.parts),

@@ -19,10 +19,11 @@ from sparkdl.optim import Adam, AdamW, ConstantRate, Cosine, Optimizer, Schedule
 from sparkdl.train import Callback, EarlyStopping, Metric, Training, default_metrics
 from sparkdl.train.metrics import LogLoss, MeanSquaredError
 
-__all__ = ["RECIPES", "Choices", "TabularRecipe", "find_legacy_target_scale", "recipe_for"]
+__all__ = ["RECIPES", "Choices", "TabularRecipe", "find_legacy_target_scale", "inherit_defaults", "recipe_for"]
 
 FEW_ROWS = 10_000
 MANY_COLUMNS = 64
+CATEGORY_DEFAULTS = {"min_category_count": DefaultInt(10), "category_dropout": DefaultFloat(10.0)}
 MIN_EPOCHS, MAX_EPOCHS = 3, 25
 
 
@@ -125,7 +126,7 @@ class TabularRecipe:
         epochs = min(max(round(preset.updates * rows / train_rows), MIN_EPOCHS), MAX_EPOCHS)
         return replace(given, batch_size=rows, epochs=epochs if isinstance(given.epochs, DefaultInt) else given.epochs)
 
-    def metrics(self, given: Sequence[Metric], chosen: Loss | None) -> Sequence[Metric]:
+    def metrics(self, given: Sequence[Metric], chosen: Loss | None, *, version: int = 2) -> Sequence[Metric]:
         """Return the requested or default metrics, plus the one that early stopping monitors."""
         loss = chosen or SoftmaxCrossEntropy()
         monitored: Metric = LogLoss() if loss.target == "classes" else MeanSquaredError()
@@ -142,6 +143,18 @@ def _choose_monitor(loss: Loss) -> str:
     if getattr(loss, "class_weights", None) is not None:
         return "val_loss"
     return "val_log_loss" if loss.target == "classes" else "val_mse"
+
+
+def _fill_defaults(spec: DataSpec, values: Mapping[str, Any]) -> DataSpec:
+    """Apply `values` to the fields that the user did not set."""
+    unset = [name for name in values if isinstance(getattr(spec, name), DefaultInt | DefaultFloat)]
+    return replace(spec, **{name: values[name] for name in unset})
+
+
+def inherit_defaults(spec: DataSpec, stored: DataSpec) -> DataSpec:
+    """Replace the defaults in `spec` with those that a stored model was trained with."""
+    spec = _fill_defaults(spec, {name: getattr(stored, name) for name in CATEGORY_DEFAULTS})
+    return replace(spec, defaults_version=stored.defaults_version)
 
 
 def find_legacy_target_scale(net: Settings) -> TargetScale | None:

@@ -11,7 +11,17 @@ import pyarrow as pa
 from sparkdl._typing import Array
 from sparkdl.data.io.columns import numbers
 
-__all__ = ["KEY_BITS", "combine", "hash_column", "hash_rows", "in_validation", "keyed", "mix64", "owner"]
+__all__ = [
+    "KEY_BITS",
+    "combine",
+    "hash_column",
+    "hash_rows",
+    "in_validation",
+    "keyed",
+    "mix64",
+    "owner",
+    "split_position",
+]
 
 KEY_BITS = 40  # leading bits taken from the key; the rest distinguish rows with the same key
 CHUNK_WORDS = 1 << 15  # words mixed at once: stays in a core's cache
@@ -117,13 +127,18 @@ def owner(h: Array, parts: int) -> Array:
     return (((h >> np.uint64(32)) * np.uint64(parts)) >> np.uint64(32)).astype(np.int64)
 
 
+def split_position(h: Array) -> Array:
+    """Map row hashes (N,) to uniform uint64 values that are equal for equal keys. The lowest are validation rows."""
+    return mix64((h >> np.uint64(64 - KEY_BITS)) ^ SPLIT)
+
+
 def in_validation(h: Array, fraction: float, before: Array | None = None) -> Array:
     """Return a deterministic mask (N,) that selects about `fraction` of the rows or keys for validation.
 
     `before` (N,) counts the earlier duplicates of each row. Each duplicate is shifted by `fraction` * 2**64, modulo
     2**64, so n * fraction of n duplicates are selected, rounded up or down.
     """
-    position, share = mix64((h >> np.uint64(64 - KEY_BITS)) ^ SPLIT), np.uint64(int(fraction * 2.0**64))
+    position, share = split_position(h), np.uint64(int(fraction * 2.0**64))
     if before is not None:
         position -= before.astype(np.uint64) * share
     return np.asarray(position < share)

@@ -12,6 +12,7 @@ import pyarrow as pa
 from sparkdl._typing import Array, Shape
 from sparkdl.data.io.columns import numeric
 from sparkdl.data.schema import Packing
+from sparkdl.data.shards.hashing import split_position
 from sparkdl.data.stats.invalid_rows import Finding, Findings, Found, Sizes, merge_found
 from sparkdl.data.stats.moments import Moments
 from sparkdl.data.tabular.columns import record_type
@@ -56,6 +57,7 @@ class Stats:
         moments: Moments of array features.
         table: Statistics of tabular features.
         target: Moments of regression targets.
+        split_extent: Lowest and highest position of a key in a grouped validation split, within [0, 1].
     """
 
     def __init__(self) -> None:
@@ -67,6 +69,7 @@ class Stats:
         self.moments: Moments | None = None
         self.table: TableStats | None = None
         self.target: Moments | None = None
+        self.split_extent = (1.0, 0.0)
 
     def add_findings(self, findings: Findings) -> None:
         """Count the rows and problems of one batch."""
@@ -83,6 +86,9 @@ class Stats:
         spec, (x, y, w, h, categories) = packing.spec, rows
         counted = train if w is None else train & (w > 0)
         self.weighed += times * int(np.count_nonzero(counted))
+        if spec.key and spec.valid_fraction:
+            positions = split_position(h) / 2.0**64
+            self._extend_split(float(positions.min()), float(positions.max()))
         if spec.target == "classes":
             assert packing.label is not None
             self._add_labels(y.cast(pa.bool_()) if packing.label.kind == "bool" else y, counted, times)
@@ -98,6 +104,9 @@ class Stats:
             train_features = numeric(packing.features, x[train])
             self.moments = self.moments or Moments(train_features.shape[1])
             self.moments.add(train_features, weights, times)
+
+    def _extend_split(self, low: float, high: float) -> None:
+        self.split_extent = min(self.split_extent[0], low), max(self.split_extent[1], high)
 
     def _add_tabular(self, packing: Packing, rows: TrainingRows, counted: Array, times: int) -> None:
         columns, (x, _, _, h, categories) = packing.features.table, rows
@@ -121,6 +130,7 @@ class Stats:
         self.weighed += other.weighed
         merge_found(self.found, other.found)
         self._merge_sizes(other.sizes)
+        self._extend_split(*other.split_extent)
         self.shapes |= other.shapes
         self._merge_labels(other.labels)
         if self.moments is None:
@@ -142,6 +152,7 @@ class Stats:
                 "rows": self.rows,
                 "dropped": self.dropped,
                 "weighed": self.weighed,
+                "split_extent": self.split_extent,
                 "found": [[*key, *finding] for key, finding in self.found.items()],
                 "sizes": [[*key, *finding] for key, finding in self.sizes.items()],
                 "shapes": sorted(self.shapes),
@@ -157,6 +168,7 @@ class Stats:
         data = json.loads(text)
         new = cls()
         new.rows, new.dropped, new.weighed = data["rows"], data["dropped"], data["weighed"]
+        new._extend_split(*data["split_extent"])
         new.found = {(column, reason): Finding(*rest) for column, reason, *rest in data["found"]}
         new.sizes = {(column, tuple(shape)): Finding(*rest) for column, shape, *rest in data["sizes"]}
         new.shapes = {(tuple(x), tuple(y)) for x, y in data["shapes"]}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, cast, get_args
 
 import numpy as np
@@ -30,6 +30,10 @@ __all__ = [
 ]
 
 MAX_DEVIATIONS = 10.0  # binned values are clipped to this many standard deviations
+COARSE_BINS = 32  # for time trends, and for adaptive columns whose values rarely repeat
+MIN_ROWS_PER_VALUE = 100  # average from which an adaptive column gets a bin per value
+TREND_BOUND = 3**0.5  # ranks within this bound have variance 1
+DEFAULT_PARTS = (("hour", "weekday", "yearday"), ("weekday", "yearday"))  # of timestamps and of dates
 MINUTE = 60_000_000  # microseconds
 ROUNDS = {"minute": 60.0, "hour": 24.0, "weekday": 7.0, "monthday": 31.0, "yearday": 365.25, "month": 12.0}
 
@@ -85,6 +89,8 @@ class NumberFeature(Feature):
         kind, x = cast(Number, column.kind), x[~np.isnan(x)]
         fill = {"median": float(np.median(x)) if len(x) else 0.0, "mean": mean, "zero": 0.0}[kind.missing]
         bins = kind.bins if kind.scale in ("bins", "quantile") else 1
+        if getattr(kind, "adaptive", False) and len(np.unique(x)) > min(bins + 1, len(x) / MIN_ROWS_PER_VALUE):
+            bins = min(bins, COARSE_BINS)
         ends = (float(x.min()), float(x.max())) if len(x) else (0.0, 0.0)
         knots = knots_of(x, bins)
         ranks = ranks_at(knots, x) if kind.scale == "quantile" else np.empty(0)
@@ -94,7 +100,9 @@ class NumberFeature(Feature):
     def part(self) -> Input:
         kind = cast(Number, self.column.kind)
         if kind.scale == "bins":
-            return Input(self.column.name, (2,), bins=kind.bins)
+            return Input(
+                self.column.name, (2,), bins=len(self.knots) - 1 if getattr(kind, "adaptive", False) else kind.bins
+            )
         return Input(self.column.name, (1,))
 
     def encode(self, stored: Array) -> Array:
@@ -188,11 +196,30 @@ class StepsFeature(Feature):
 
 @dataclass(frozen=True, eq=False)
 class TimeFeature(Feature):
-    """Encodes each cyclical part of a time as (sin, cos), or zeros if the time is missing."""
+    """Encodes each cyclical part of a time as (sin, cos), or zeros if the time is missing.
+
+    Attributes:
+        knots: Quantiles of the training times, in microseconds. If there are any, the time's rank is appended.
+    """
+
+    knots: tuple[float, ...] = field(default=(), kw_only=True)
+
+    @classmethod
+    def fit(cls, column: TableColumn, times: Array, legacy: bool = False) -> TimeFeature:
+        """Fit the trend to a sample of training times (N,). With `legacy`, there is no trend by default."""
+        kind = cast(Time, column.kind)
+        trend = kind.parts in DEFAULT_PARTS and not legacy if kind.trend is None else kind.trend
+        varies = len(times) > 0 and times.min() < times.max()
+        return cls(column, knots=tuple(knots_of(times, COARSE_BINS).tolist()) if trend and varies else ())
+
+    @property
+    def ranks(self) -> Array:
+        """The encoded trend at each knot."""
+        return np.linspace(-TREND_BOUND, TREND_BOUND, len(self.knots))
 
     @property
     def part(self) -> Input:
-        return Input(self.column.name, (2 * len(cast(Time, self.column.kind).parts),))
+        return Input(self.column.name, (2 * len(cast(Time, self.column.kind).parts) + bool(self.knots),))
 
     def encode(self, stored: Array) -> Array:
         null = stored == NO_TIME
@@ -200,10 +227,15 @@ class TimeFeature(Feature):
         turns = [_locate_in_cycle(times, part) / ROUNDS[part] for part in cast(Time, self.column.kind).parts]
         angles = 2 * np.pi * np.stack(turns, axis=1)
         x = np.stack([np.sin(angles), np.cos(angles)], axis=2).reshape(len(stored), -1)
+        if self.knots:
+            x = np.column_stack([x, np.interp(stored, self.knots, self.ranks)])
         return np.where(null[:, None], 0.0, x)
 
     def describe(self) -> str:
-        return f"time, by {', '.join(cast(Time, self.column.kind).parts)}"
+        return f"time, by {', '.join(cast(Time, self.column.kind).parts)}{' and trend' if self.knots else ''}"
+
+    def learnt(self) -> dict[str, Any]:
+        return {"knots": list(self.knots)} if self.knots else {}
 
 
 def _locate_in_cycle(times: Array, part: str) -> Array:
@@ -252,4 +284,6 @@ def feature_from_json(data: Mapping[str, Any]) -> Feature:
     if isinstance(kind, Category):
         vocabulary = state["vocabulary"]
         return CategoryFeature(column, None if vocabulary is None else Vocabulary.from_json(vocabulary))
-    return StepsFeature(column, **state) if isinstance(kind, Steps) else TimeFeature(column)
+    if isinstance(kind, Steps):
+        return StepsFeature(column, **state)
+    return TimeFeature(column, knots=tuple(map(float, state.get("knots", ()))))

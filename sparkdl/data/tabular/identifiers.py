@@ -1,0 +1,30 @@
+"""Detection of integer columns that hold categories instead of quantities."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+
+import pyarrow as pa
+
+from sparkdl.data.io.arrow import is_identifier, plain
+from sparkdl.data.spec import DataSpec
+from sparkdl.data.tabular.column_types import Category
+
+__all__ = ["declare_integer_categories"]
+
+IDENTIFIER_NAME = re.compile(r"((^|[_ .-])(?i:id)|[a-z]I[dD])$")  # id, shop_id, shopId, ShopID; not paid or GRID
+
+
+def declare_integer_categories(spec: DataSpec, schema: pa.Schema) -> DataSpec:
+    """Declare integer features as categories if they are unordered pandas categoricals or named like identifiers."""
+    if spec.defaults_version == 1:
+        return spec
+    fields = (schema.field(name) for name in spec.features if name not in spec.columns)
+    categories = {field.name: Category() for field in fields if _holds_integer_categories(field)}
+    return replace(spec, columns={**categories, **spec.columns}) if categories else spec
+
+
+def _holds_integer_categories(field: pa.Field) -> bool:
+    categorical = pa.types.is_dictionary(field.type) and not field.type.ordered
+    return is_identifier(plain(field.type)) and bool(categorical or IDENTIFIER_NAME.search(field.name))
