@@ -63,7 +63,16 @@ class Where(NamedTuple):
         return self._build_error(f"{self.key} {text}")
 
     def must_be(self, rule: str, value: Any, hint: str = "") -> ConfigError:
-        """Build the error "KEY must be rule; got value.", followed by `hint`. Credentials are masked."""
+        """Build the error "KEY must be rule; got value.", followed by `hint`. Credentials are masked.
+
+        Args:
+            rule: Description of the valid values.
+            value: The rejected value.
+            hint: Text to append, starting with a space.
+
+        Returns:
+            The error, for the caller to raise.
+        """
         masked = redact(value, self.key)
         if self.key.rpartition(".")[2] == "options" and not isinstance(value, Mapping | int | float):
             masked = "***"  # malformed options have no keys by which to recognize a credential
@@ -150,7 +159,12 @@ def format_choices(options: Iterable[Any], *, python: bool = False) -> str:
 
 
 def format_value(value: Any, *, python: bool = False) -> str:
-    """Format a value for a message in TOML or Python syntax, truncated and with credentials masked."""
+    """Format a value for a message in TOML or Python syntax, truncated and with credentials masked.
+
+    Args:
+        value: The value to format.
+        python: Whether to use Python syntax instead of TOML.
+    """
     value = redact(value)
     return _shorten(repr(value) if python else _format_toml(value))
 

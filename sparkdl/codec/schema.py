@@ -56,7 +56,15 @@ class Named(NamedTuple):
     find_custom: Callable[[str, Where], type] | None = None
 
     def infer_name(self, table: Mapping[str, Any], where: Where) -> str:
-        """Return the default name. Raise ConfigError if there is none or the keys belong to other classes."""
+        """Return the default name.
+
+        Args:
+            table: Constructor arguments without a class name.
+            where: Location for error messages.
+
+        Raises:
+            ConfigError: If there is no default or the keys belong to other classes.
+        """
         if self.usual is None:
             raise where.at(self.tag).required(format_choices(self.classes, python=where.python))
         matching = [name for name, cls in self.classes.items() if table.keys() <= list_keys(cls).keys()]
@@ -65,7 +73,15 @@ class Named(NamedTuple):
         return self.usual
 
     def find_class(self, name: object, where: Where) -> type[Any]:
-        """Return the class with this name. Raise ConfigError if the name is unknown."""
+        """Return the class with this name.
+
+        Args:
+            name: The class's name in configurations.
+            where: Location for error messages.
+
+        Raises:
+            ConfigError: If the name is unknown.
+        """
         if isinstance(name, str) and name in self.classes:
             return self.classes[name]  # type: ignore[no-any-return]
         if isinstance(name, str) and self.find_custom is not None:
@@ -140,7 +156,19 @@ class Schema:
         return self.convert(kind, upgrade_keys(value, name) if isinstance(value, Mapping) else value, where)
 
     def build(self, cls: type[T], table: Mapping[str, Any], where: Where) -> T:
-        """Construct a dataclass from a mapping. Raise ConfigError for an unknown, missing or invalid key."""
+        """Construct a dataclass from a mapping.
+
+        Args:
+            cls: The dataclass to construct.
+            table: Field values as plain data.
+            where: Location for error messages.
+
+        Returns:
+            An instance of `cls`.
+
+        Raises:
+            ConfigError: If a key is unknown, missing or invalid.
+        """
         keys = self._list_keys(cls)
         for name in table:
             if name not in keys:
@@ -154,7 +182,19 @@ class Schema:
         return self._construct(cls, values, (), where)
 
     def convert(self, kind: Any, value: Any, where: Where) -> Any:
-        """Convert plain data to the annotation `kind`. Raise ConfigError if the value does not match it."""
+        """Convert plain data to the annotation `kind`.
+
+        Args:
+            kind: The target type annotation.
+            value: The data to convert.
+            where: Location for error messages.
+
+        Returns:
+            A value of type `kind`.
+
+        Raises:
+            ConfigError: If the value does not match the annotation.
+        """
         plain, markers = split_annotated(kind)
         origin, args = get_origin(plain), get_args(plain)
         if plain in type(value).__mro__ and (is_dataclass(plain) or plain in self.choices):
@@ -185,6 +225,10 @@ class Schema:
 
     def dump(self, value: Any, kind: Any = Any) -> Any:
         """Convert an object to plain data that `convert` turns back into an equal object.
+
+        Args:
+            value: The object to convert.
+            kind: The object's type annotation, which selects its codec.
 
         Raises:
             NotSerializableError: If the object, or one nested in it, has no representation in this schema.

@@ -355,7 +355,9 @@ def alltoallv(t: Transport, parts: Sequence[Array], counts: Sequence[int] | None
     for part in parts:
         _check_vector(part, written=False)
     if len(parts) != t.size or (counts is not None and len(counts) != t.size):
-        raise InvalidValueError(f"there must be one part, and one count, for each of {t.size} ranks; got {len(parts)}")
+        raise InvalidValueError(
+            f"alltoallv needs one array and one count for each of {t.size} ranks; got {len(parts)} arrays"
+        )
     if counts is None:
         sizes = alltoallv(t, [np.array([part.size]) for part in parts], [1] * t.size, tag)
         counts = [int(size[0]) for size in sizes]

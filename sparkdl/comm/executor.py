@@ -31,7 +31,7 @@ class OpCode(Enum):
     STAGE = "stage"  # receive into scratch
     MERGE_HIGHER = "merge higher"  # reduce scratch into the vector as the second operand: it came from a higher rank
     MERGE_LOWER = "merge lower"  # reduce scratch as the first operand: it came from a lower rank
-    WAIT = "wait"  # until an earlier send is complete
+    WAIT = "wait"  # wait for an earlier send to complete
 
 
 class Instruction(NamedTuple):

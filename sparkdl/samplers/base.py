@@ -43,7 +43,12 @@ class Trial(NamedTuple):
 
 
 class Finished(NamedTuple):
-    """A finished trial and its cost. Lower is better, and infinity marks a failure."""
+    """The result of a finished trial.
+
+    Attributes:
+        trial: The trial that was run.
+        cost: Objective value. Lower is better, and infinity marks a failure.
+    """
 
     trial: Trial
     cost: float
@@ -68,11 +73,25 @@ class SearchProblem:
     work: Callable[[Values], float | None] = field(default=lambda values: 0.0)
 
     def draw(self, number: int) -> Values:
-        """Sample the values of trial `number`. They depend only on the number and the seed."""
+        """Sample the values of trial `number`. They depend only on the number and the seed.
+
+        Args:
+            number: Trial number, counted from 0.
+
+        Returns:
+            Hyperparameter values by key.
+        """
         return self.space.values(number, self.rng(DRAW).random(len(self.space.distributions)).tolist())
 
     def values(self, number: int) -> Values:
-        """Return the values of trial `number`: none for a baseline trial 0, otherwise sampled ones."""
+        """Return the values of trial `number`: none for a baseline trial 0, otherwise sampled ones.
+
+        Args:
+            number: Trial number, counted from 0.
+
+        Returns:
+            Hyperparameter values by key.
+        """
         return {} if self.as_given and number == 0 else self.draw(number)
 
     def rng(self, *purpose: int) -> np.random.Generator:

@@ -71,7 +71,7 @@ class _StudyAdapter:
         self.study, self.trials = study, trials
         self.space = problem.space.distributions
         self.distributions = {key: _convert_distribution(distribution) for key, distribution in self.space.items()}
-        self.optuna_numbers: dict[int, int] = {}  # our numbers -> Optuna's
+        self.optuna_numbers: dict[int, int] = {}  # sparkdl trial number -> Optuna trial
         self.reported: set[int] = set()
 
     def __call__(self, finished: Sequence[Finished], running: Collection[Trial]) -> Trial | None:

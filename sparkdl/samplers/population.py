@@ -64,7 +64,7 @@ class PopulationBased:
     ) -> Trial | None:
         """Create a member's next round, from its own checkpoint or from a better member's."""
         ranked = sort_by_cost(before)
-        if not ranked:  # all have failed
+        if not ranked:  # every trial has failed
             return None
         count = max(1, int(self.quantile * self.members))
         rank = next((i for i, result in enumerate(ranked) if result.trial.number == number), self.members)

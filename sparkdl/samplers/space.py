@@ -27,10 +27,19 @@ class Distribution(ABC):
 
     @abstractmethod
     def spread(self, points: int) -> tuple[Any, ...]:
-        """Return distinct grid values: all choices, or up to `points` values of a range with its bounds."""
+        """Return distinct grid values: all choices, or up to `points` values of a range with its bounds.
+
+        Args:
+            points: Maximum number of values to take from a range.
+        """
 
     def scaled(self, value: Any, factor: float) -> Any:
-        """Multiply a continuous value by `factor` and clip it to the range. Other values are unchanged."""
+        """Multiply a continuous value by `factor` and clip it to the range. Other values are unchanged.
+
+        Args:
+            value: A value of this distribution.
+            factor: The perturbation factor.
+        """
         return value
 
 
@@ -82,28 +91,55 @@ class _IntegerRange(_Range):
 
 
 class Uniform(_FloatRange):
-    """Uniform distribution of floats between `low` and `high`."""
+    """Uniform distribution of floats.
+
+    Args:
+        low: Lower bound.
+        high: Upper bound.
+    """
 
 
 class LogUniform(_FloatRange):
-    """Log-uniform distribution of floats between `low` > 0 and `high`, suited to learning rates."""
+    """Log-uniform distribution of floats, suited to learning rates.
+
+    Args:
+        low: Lower bound. Must be positive.
+        high: Upper bound.
+    """
 
     log = True
 
 
 class Integers(_IntegerRange):
-    """Uniform distribution of integers from `low` to `high`, inclusive."""
+    """Uniform distribution of integers.
+
+    Args:
+        low: Smallest value.
+        high: Largest value, inclusive.
+    """
 
 
 class LogIntegers(_IntegerRange):
-    """Log-uniform distribution of integers from `low` > 0 to `high`, inclusive."""
+    """Log-uniform distribution of integers.
+
+    Args:
+        low: Smallest value. Must be positive.
+        high: Largest value, inclusive.
+    """
 
     log = True
 
 
 @dataclass(frozen=True)
 class OneOf(Distribution):
-    """Uniform choice among `values`."""
+    """Uniform choice among `values`.
+
+    Args:
+        values: The candidate values, of any type.
+
+    Raises:
+        ValueError: If `values` is empty.
+    """
 
     values: tuple[Any, ...]
 
@@ -140,7 +176,14 @@ class Space:
 
     @classmethod
     def of(cls, values: Mapping[str, Distribution | Sequence[Any]]) -> Space:
-        """Build a space from distributions and lists of choices. Raise ValueError for any other value."""
+        """Build a space from distributions and lists of choices.
+
+        Args:
+            values: A distribution or a list of choices for each hyperparameter key.
+
+        Raises:
+            ValueError: If a value is not a distribution, list or tuple.
+        """
         for key, distribution in values.items():
             if not isinstance(distribution, Distribution | list | tuple):
                 raise InvalidValueError(

@@ -26,7 +26,7 @@ from sparkdl.simulate.ports import finish_times
 
 __all__ = ["Collective", "CollectiveStep", "TimedSchedule", "TimedSharedMemory"]
 
-ITEM_BYTES = 4  # bytes of an element: float32
+ITEM_BYTES = 4  # bytes per float32 element
 MAX_EXACT_MESSAGES, MAX_SIMULATED_MESSAGES = 20_000, 400_000  # message counts; see TimedSchedule
 SAMPLE_RUNS = 3
 

@@ -140,8 +140,8 @@ class _SspGate:
     def __init__(self, size: int, lead: float) -> None:
         self.lead, self.slowest = lead, 0
         self.clocks = [0] * size
-        self.at_clock = [size, 0]  # how many workers are at each clock
-        self.waiting: dict[float, list[int]] = {}  # by the clock that the slowest must reach
+        self.at_clock = [size, 0]  # worker count per clock
+        self.waiting: dict[float, list[int]] = {}  # keyed by the clock that the slowest worker must reach
 
     def push(self, rank: int) -> tuple[bool, list[int]]:
         """Record a push. Return True, because no push is dropped, and the ranks that may now pull."""

@@ -49,7 +49,11 @@ class History:
         self.records: list[EpochRecord] = [dict(r) for r in records]
 
     def append(self, record: Mapping[str, Any]) -> None:
-        """Add an epoch's record. Records may have different keys, since not every epoch is validated."""
+        """Add an epoch's record. Records may have different keys, since not every epoch is validated.
+
+        Args:
+            record: Metric values by name. NumPy values are converted to Python types.
+        """
         self.records.append({name: _to_builtin(value) for name, value in record.items()})
 
     def __len__(self) -> int:
@@ -103,7 +107,14 @@ class History:
 
     @classmethod
     def from_json(cls, text: str) -> History:
-        """Parse a history from the output of `to_json` or `to_json_lines`."""
+        """Parse a history from the output of `to_json` or `to_json_lines`.
+
+        Args:
+            text: A JSON array of records, or one record per line.
+
+        Returns:
+            A history with one record per epoch.
+        """
         stripped = text.strip()
         records = json.loads(stripped) if stripped.startswith("[") else map(json.loads, stripped.splitlines())
         return cls(map(_parse_nonfinite, records))

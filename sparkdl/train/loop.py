@@ -82,22 +82,38 @@ class Loop:
             self.callbacks.end(self.run)
 
     def fit(self, steps: Steps) -> None:
-        """Train with `steps` from the current state until the last epoch or a stop request."""
+        """Train with `steps` from the current state until the last epoch or a stop request.
+
+        Args:
+            steps: The strategy's implementation of training steps and validation.
+        """
         with self.watching():
             self.train(steps)
 
     def train(self, steps: Steps) -> None:
-        """Run the remaining epochs without the setup and teardown of `watching`."""
+        """Run the remaining epochs without the setup and teardown of `watching`.
+
+        Args:
+            steps: The strategy's implementation of training steps and validation.
+        """
         run = self.run
         while run.epoch < self.task.training.epochs and run.stop_reason is None:
             self._run_epoch(steps)
 
     def step_end(self, logs: Mapping[str, float]) -> None:
-        """Pass the logs of a completed update to the callbacks."""
+        """Pass the logs of a completed update to the callbacks.
+
+        Args:
+            logs: The update's metrics by name.
+        """
         self.callbacks.step_end(self.run, logs)
 
     def epoch_end(self, record: Mapping[str, Any]) -> None:
-        """Append a completed epoch's record to the history and pass it to the callbacks."""
+        """Append a completed epoch's record to the history and pass it to the callbacks.
+
+        Args:
+            record: The epoch's metrics by name.
+        """
         self.run.history.append(record)
         self.callbacks.epoch_end(self.run, record)
 

@@ -149,7 +149,13 @@ class Run:
     def note_job(
         self, shares: Mapping[int, tuple[str, Usage]], seconds: float, *, kernels: Mapping[int, KernelStatus] = {}
     ) -> None:
-        """Record each worker's resource usage in one driver-launched job that took `seconds`."""
+        """Record each worker's resource usage in one driver-launched job that took `seconds`.
+
+        Args:
+            shares: Process description and resource usage, by rank.
+            seconds: Wall time of the job.
+            kernels: Status of the compiled kernels, by rank.
+        """
         if self.workers is None or len(self.workers.places) != len(shares):
             self.workers = WorkerTable(len(shares), time.monotonic() - seconds)
         self.workers.add_job(shares, seconds)
@@ -157,7 +163,11 @@ class Run:
             self.workers.record_kernels(rank, status)
 
     def stop(self, reason: str) -> None:
-        """Ask training to stop after the current step. If called repeatedly, the first `reason` is kept."""
+        """Ask training to stop after the current step. If called repeatedly, the first `reason` is kept.
+
+        Args:
+            reason: Explanation to store in `stop_reason`.
+        """
         if self.stop_reason is None:
             self.stop_reason = reason
 

@@ -41,14 +41,29 @@ class Steps(ABC):
         """Run update `index` of `epoch`, and any following updates that the strategy groups with it.
 
         Parameters, optimizer state and the step counter change in place.
+
+        Args:
+            epoch: Epoch number, counted from 0.
+            index: Position of the update in the epoch.
         """
 
     @abstractmethod
     def evaluate(self, params: Array) -> Array:
-        """Return the metric sums of `params` over all workers' validation rows."""
+        """Return the metric sums of `params` over all workers' validation rows.
+
+        Args:
+            params: Flat parameter vector to evaluate.
+        """
 
     def totals(self, sums: Array) -> Array:
-        """Reduce an epoch's training metric sums over all workers."""
+        """Reduce an epoch's training metric sums over all workers.
+
+        Args:
+            sums: The local metric sums.
+
+        Returns:
+            The global metric sums. The default implementation returns `sums` unchanged.
+        """
         return sums
 
     def figures(self) -> dict[str, Any]:

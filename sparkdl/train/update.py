@@ -24,7 +24,15 @@ log = logging.getLogger(__name__)
 
 
 class StepSums(NamedTuple):
-    """Statistics of one update: summed loss and sample weight, row count, learning rate and gradient norm."""
+    """Statistics of one update.
+
+    Attributes:
+        loss: Sum of the weighted losses.
+        weight: Sum of the sample weights.
+        rows: Number of rows.
+        lr: Learning rate.
+        grad_norm: Gradient norm.
+    """
 
     loss: float
     weight: float

@@ -89,7 +89,14 @@ class TrialSettings:
         return cls(config.data.spec, model, **chosen, training=config.training, strategy=config.strategy)
 
     def with_overrides(self, values: Values) -> TrialSettings:
-        """Return a copy with the dotted keys in `values` overridden. Raise ConfigError if one is invalid."""
+        """Return a copy with the dotted keys in `values` overridden.
+
+        Args:
+            values: Hyperparameter values by dotted key, such as "optimizer.lr".
+
+        Raises:
+            ConfigError: If a key or value is invalid.
+        """
         sections: dict[str, dict[str, Any]] = {}
         for key, value in values.items():
             section, _, rest = key.partition(".")
@@ -102,7 +109,14 @@ class TrialSettings:
         return updated
 
     def check(self, space: Space) -> None:
-        """Raise ConfigError if a key of the space is unknown, or any choice or range bound is invalid."""
+        """Validate a search space against these settings.
+
+        Args:
+            space: The search space.
+
+        Raises:
+            ConfigError: If a key is unknown, or any choice or range bound is invalid.
+        """
         for key, distribution in space.distributions.items():
             for value in distribution.spread(2):
                 self.with_overrides({key: value})
@@ -113,7 +127,11 @@ class TrialSettings:
         return recipe_for(self.model) if isinstance(self.model, ModelConfig) else None
 
     def arguments(self, info: DataInfo) -> dict[str, Any]:
-        """Return the network builder's arguments, including defaults. Empty for a built network."""
+        """Return the network builder's arguments, including defaults. Empty for a built network.
+
+        Args:
+            info: Description of the training data, from which a preset derives its defaults.
+        """
         if self.recipe is not None:
             return self.recipe.arguments(info)
         if isinstance(self.model, ModelConfig):

@@ -121,11 +121,11 @@ class _Worker:
         self._pipe, child_end = Pipe()
         self._process = new_process(_serve, (child_end,), name)
         self._process.start()
-        child_end.close()  # so that the end of the process ends the connection
+        child_end.close()  # so that the connection closes when the process exits
 
     def run(self, work: Any, wait_s: float) -> Outcome:
         """Send a trial to the process and wait. Raise TrainingError if the process exits or times out."""
-        dumps: Any = cloudpickle.dumps  # has no annotations; takes classes of the main script and of notebooks
+        dumps: Any = cloudpickle.dumps  # untyped; can pickle classes from scripts and notebooks
         try:
             self._pipe.send_bytes(dumps(work))
             if self._pipe.poll(min(wait_s, threading.TIMEOUT_MAX)):

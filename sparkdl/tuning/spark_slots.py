@@ -83,7 +83,7 @@ class SparkSlots:
         """Cancel the Spark jobs of the running trials and reject new trials."""
         with self._lock:
             self._stopped = True
-            with suppress(*SPARK_ENDED):  # the JVM has ended, as by Ctrl-C in a terminal, and the jobs with it
+            with suppress(*SPARK_ENDED):  # the JVM and its jobs have already exited, for example after Ctrl-C
                 for jobs in self._running:
                     jobs.cancel()
 
@@ -156,7 +156,7 @@ def _read_chunk(which: int, start: int, handle: Handle) -> Array:
 
 
 def _reject_merge(a: Array, b: Array) -> Array:
-    raise AssertionError("there is one shard")
+    raise AssertionError("A job over a single shard has no results to merge.")
 
 
 def _remove(folders: set[str], _: int) -> None:

@@ -422,7 +422,7 @@ def test_the_number_of_workers_follows_from_the_slots() -> None:
     assert grid.plan(0, Slots(11)) == (grid, 8)
     assert grid.plan(12, Slots(11)) == (grid, 8)
     assert ModelParallel("auto").plan(0, Slots(None))[1] == 0  # the backend's
-    with pytest.raises(ConfigError, match=r"on 4 workers at a time, and this cluster has 3 task slots"):
+    with pytest.raises(ConfigError, match=r"on 4 workers, but this cluster has 3 task slots"):
         grid.plan(0, Slots(3))
 
 

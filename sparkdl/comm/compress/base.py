@@ -97,7 +97,13 @@ class Compressor(ABC):
 
     @abstractmethod
     def unpack_into(self, out: Array, message: Array, scale: float) -> None:
-        """Decode a message from `pack` and add `scale` times the result to the non-empty vector `out`."""
+        """Decode a message from `pack` and add `scale` times the result to the non-empty vector `out`.
+
+        Args:
+            out: The vector to add to, in place.
+            message: The compressed bytes.
+            scale: Multiplier for the decoded values.
+        """
 
     def init(self, size: int, dtype: DTypeLike = np.float32, segments: Sequence[Segment] = ()) -> CompressorState:
         """Create one rank's compressor state.
@@ -152,7 +158,16 @@ class Compressor(ABC):
                 self.unpack_into(out, message, scale)
 
     def message(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
-        """Compress a vector like `encode`, but without reading or updating the error-feedback residual."""
+        """Compress a vector like `encode`, but without reading or updating the error-feedback residual.
+
+        Args:
+            v: The vector to compress.
+            state: Compressor state from `init`.
+            rng: Random generator for stochastic compressors.
+
+        Returns:
+            The message as a uint8 array.
+        """
         if not v.size:
             return np.empty(0, np.uint8)
         if not finite(v):

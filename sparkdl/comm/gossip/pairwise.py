@@ -46,7 +46,13 @@ class Bipartite:
         return range(1 if self.active(rank) else 0, size, 2)
 
     def peer(self, step: int, rank: int, size: int) -> int | None:
-        """Draw the partner of an active `rank` for the given step. Return None if there is no other rank."""
+        """Draw the partner of an active `rank` for the given step. Return None if there is no other rank.
+
+        Args:
+            step: Step number, which seeds the draw.
+            rank: The rank that starts the exchange.
+            size: Number of ranks.
+        """
         peers = self.peers(rank, size)
         return peers[int(np.random.default_rng((self.seed, step, rank)).integers(len(peers)))] if peers else None
 

@@ -154,5 +154,5 @@ def check_agreement(t: Transport, topology: Topology, step: int, tag: int = 0) -
     if senders != {*local.sources}:
         raise InvalidValueError(
             f"rank {t.rank}, step {step}: {topology} expects messages from {sorted(local.sources)}, but "
-            f"{sorted(senders)} mean to send. All ranks must have the same topology and seed."
+            f"the senders are {sorted(senders)}. All ranks must have the same topology and seed."
         )

@@ -48,7 +48,7 @@ class AsynchronousPasses:
         self._stage, self._grad, self._recompute = stage, grad, recompute
         self._ahead = stage.division.grid.pipeline - 1 - stage.place.stage
         self._staleness = stage.division.updates_late(stage.place.stage)
-        self._stash = deque[Array](maxlen=self._staleness)  # the weights before each of the last updates
+        self._stash = deque[Array](maxlen=self._staleness)  # stashed weights of recent updates
         self._in_flight = deque[_InFlight]()
         self._first = self._last = 0  # minibatches of the epoch between which the pipeline is not drained
 

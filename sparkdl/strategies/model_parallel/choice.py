@@ -37,7 +37,7 @@ def free_memory(backend: Backend, shards: Shards) -> int:
     """Measure how many bytes each worker can use for its model partition."""
     hosts = backend.tree_aggregate(shards, _probe_host, _merge_hosts, depth=1)
     each = min(free // count for free, count in hosts.values())
-    return max(each - BASE_BYTES, each // 2)  # many workers may be threads of few processes
+    return max(each - BASE_BYTES, each // 2)  # several workers may share a process
 
 
 def _probe_host(handle: Handle) -> _Hosts:

@@ -103,8 +103,8 @@ class ModelParallel(PeerStrategy):
             and self.on_insufficient_slots == "run"
         ):
             raise ConfigError(
-                f"strategy.pipeline = {self.pipeline} and strategy.tensor = {self.tensor} put a copy of the model on "
-                f"{replica} workers at a time, and this cluster has {slots.tasks} task slots. Lower them, or add "
+                f"strategy.pipeline = {self.pipeline} and strategy.tensor = {self.tensor} place each model replica on "
+                f"{replica} workers, but this cluster has {slots.tasks} task slots. Lower them, or add "
                 "executors or cores."
             )
         strategy, workers = super().plan(workers, slots)
@@ -144,7 +144,7 @@ class ModelParallel(PeerStrategy):
             f"a model in {chosen.stages} stage{'s' * (chosen.stages > 1)} on {workers} worker{'s' * (workers > 1)}"
         )
         with ExitStack() as stack:
-            if chosen.stages > 1:  # only workers of first stages have rows
+            if chosen.stages > 1:  # only first-stage workers read data
                 shards = backend.spread(shards, chosen.placement(workers))
                 stack.callback(shards.delete)
             chosen.train(loop, shards, backend)

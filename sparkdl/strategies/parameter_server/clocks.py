@@ -46,10 +46,10 @@ class WholeClocks(WeightShard):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._open: dict[int, list[Contribution]] = {}
-        self._expected: dict[int, dict[int, float]] = {}  # weights by clock and worker
+        self._expected: dict[int, dict[int, float]] = {}  # clock -> worker -> sample weight
         self._losses: deque[Array] = deque([self.losses.copy()], maxlen=REMEMBERED)  # cumulative, per clock
         self._closing: _PendingUpdate | None = None
-        self._squares: dict[int, dict[int, float]] = {}  # by clock and server
+        self._squares: dict[int, dict[int, float]] = {}  # clock -> server -> squared gradient norm
         self.squares: tuple[int, float] | None = None  # (clock, squared norm) to send to the other servers
 
     @property

@@ -81,7 +81,7 @@ class Server:
         self._clients, self._shard, self._codec = clients, shard, codec
         self._neighbours, self._others = neighbours, others
         self._waiting: dict[int, _Pull] = {}
-        self._awaiting_weight: dict[int, int] = {}  # the clock whose weight a worker waits for
+        self._awaiting_weight: dict[int, int] = {}  # worker -> clock whose total sample weight it awaits
         self._stop = _StopClock()
         self._copied = 0  # the last version that the replica acknowledged
         if neighbours is not None:
@@ -207,7 +207,7 @@ class Server:
     def _leave(self, present: list[int]) -> None:
         with suppress(CommError):  # another server may have left meanwhile
             for rank in present:
-                self._t.isend(rank, TAG, Request(RequestKind.LEAVE).array())  # not waited for: both may be leaving
+                self._t.isend(rank, TAG, Request(RequestKind.LEAVE).array())  # no wait: the peer may be leaving too
 
     def _receive_push(self, rank: int, request: Request) -> Contribution:
         """Receive a push."""

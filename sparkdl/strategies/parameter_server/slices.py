@@ -103,7 +103,7 @@ class Slices:
         """Copy shard k out of the training state."""
         settings, run, part, n = self._settings, self._context.run, self._places[k], self._bounds[-1]
         params, buffers = run.params[part].copy(), run.params[n:].copy() if k == 0 else run.params[:0].copy()
-        previous: Any = {} if settings.replicate and settings.quorum else None  # slices may be a clock apart
+        previous: Any = {} if settings.replicate and settings.quorum else None  # shards may differ by one clock
         held = {} if settings.local else run.opt_state
         slots = {name: np.array(a if name in WHOLE else a[part]) for name, a in held.items()}
         return WeightSlice(params, buffers, slots, self._update(params, slots, self._segments[k]), previous)

@@ -82,8 +82,8 @@ class ParameterServer(PeerStrategy):
         """Assign data shards to all ranks except dedicated servers. See `Strategy.placement`."""
         if self._num_dedicated >= workers:
             raise ConfigError(
-                f"strategy.servers = {self.servers} dedicated servers of {workers} workers leave none to train. Raise "
-                "training.workers, which counts both, or lower strategy.servers."
+                f"strategy.servers = {self.servers} must be less than the worker count, {workers}. Raise "
+                "training.workers, which includes dedicated servers, or lower strategy.servers."
             )
         return Placement.of(workers, self._num_dedicated)
 
@@ -150,7 +150,7 @@ class ParameterServer(PeerStrategy):
 
     def _sends_factors(self, training: Training) -> bool:
         plain = self.compressor == Uncompressed() and self.update_on == "servers" and self.group == 1
-        clipped_whole = training.clip.value is None or self.whole_clocks  # by servers, which have the product
+        clipped_whole = training.clip.value is None or self.whole_clocks  # servers clip the full gradient
         return self.factors and plain and training.accumulate == 1 and clipped_whole
 
     def _count_groups(self, workers: int) -> int:

@@ -48,36 +48,75 @@ class Callback:
     """
 
     def phase(self, name: str) -> None:
-        """Called before `begin` when a slow preparation phase starts, such as "reading the data"."""
+        """Called before `begin` when a slow preparation phase starts, such as "reading the data".
+
+        Args:
+            name: Description of the phase.
+        """
 
     def begin(self, run: Run) -> None:
-        """Called before the first step to reset the callback. When resuming, `load` is called next."""
+        """Called before the first step to reset the callback. When resuming, `load` is called next.
+
+        Args:
+            run: The training state.
+        """
 
     def resumed(self, run: Run) -> None:
-        """Called after `begin` and `load` when resuming, so that the callback can stop an already finished fit."""
+        """Called after `begin` and `load` when resuming, so that the callback can stop an already finished fit.
+
+        Args:
+            run: The training state restored from the checkpoint.
+        """
 
     def step_end(self, run: Run, logs: Logs) -> None:
-        """Called after each update. `logs` contains loss, lr, grad_norm and samples_per_s."""
+        """Called after each update.
+
+        Args:
+            run: The training state. Call `run.stop(reason)` to end training.
+            logs: The update's loss, lr, grad_norm and samples_per_s.
+        """
 
     def epoch_end(self, run: Run, logs: Logs) -> None:
-        """Called after each epoch and its validation. `logs` is the epoch's history record."""
+        """Called after each epoch and its validation.
+
+        Args:
+            run: The training state. Call `run.stop(reason)` to end training.
+            logs: The epoch's history record.
+        """
 
     def end(self, run: Run) -> None:
-        """Called when training ends without an error. It may overwrite `run.params` in place."""
+        """Called when training ends without an error. It may overwrite `run.params` in place.
+
+        Args:
+            run: The training state.
+        """
 
     def failed(self, run: Run, error: BaseException) -> None:
-        """Called instead of `end` when training fails. The error is re-raised afterwards."""
+        """Called instead of `end` when training fails. The error is re-raised afterwards.
+
+        Args:
+            run: The training state at the time of the failure.
+            error: The exception that ended training.
+        """
 
     def state(self) -> dict[str, Any]:
         """Return the JSON values and arrays to store for this callback in checkpoints."""
         return {}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Restore the callback from a dict that `state` returned."""
+        """Restore the callback from a dict that `state` returned.
+
+        Args:
+            state: The callback's state, as stored in a checkpoint.
+        """
 
 
 class Callbacks(Callback):
-    """Calls several callbacks in order. Their states are stored by class name (`X`, `X:2`, ...)."""
+    """Calls several callbacks in order. Their states are stored by class name (`X`, `X:2`, ...).
+
+    Args:
+        callbacks: The callbacks, in calling order.
+    """
 
     def __init__(self, callbacks: Sequence[Callback] = ()) -> None:
         seen: Counter[str] = Counter()
@@ -121,7 +160,11 @@ class Callbacks(Callback):
                 log.warning("%s: %s", type(callback).__name__, e)
 
     def collect(self, run: Run) -> None:
-        """Copy each callback's state to `run.callback_state`, in preparation for a checkpoint."""
+        """Copy each callback's state to `run.callback_state`, in preparation for a checkpoint.
+
+        Args:
+            run: The training state.
+        """
         run.callback_state = {name: state for name, c in self.items.items() if (state := c.state())}
 
 

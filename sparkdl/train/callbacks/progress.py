@@ -125,7 +125,11 @@ class Progress(Callback):
 
     @classmethod
     def among(cls, callbacks: Sequence[Callback]) -> Progress:
-        """Return the `Progress` in `callbacks`, or create the default one for the current output stream."""
+        """Return the `Progress` in `callbacks`, or create the default one for the current output stream.
+
+        Args:
+            callbacks: The callbacks passed to the fit.
+        """
         existing = next((callback for callback in callbacks if isinstance(callback, cls)), None)
         return existing or cls(rare=not is_watched())
 

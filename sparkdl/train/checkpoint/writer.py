@@ -90,22 +90,40 @@ class Checkpoints:
         self._retention = CheckpointFolder(self.files, self.folder, self.keep_last, self.keep_best, self.mode)
 
     def step_end(self, run: Run, updates: int = 1) -> None:
-        """Save a mid-epoch checkpoint if one became due during the last `updates` updates."""
+        """Save a mid-epoch checkpoint if one became due during the last `updates` updates.
+
+        Args:
+            run: The training state to save.
+            updates: Number of updates in the latest step.
+        """
         if self._is_due(run, updates):
             self.save(run)
 
     def epoch_end(self, run: Run, updates: int = 1) -> None:
-        """Save a checkpoint if one is due after this epoch or became due during the last `updates` updates."""
+        """Save a checkpoint if one is due after this epoch or became due during the last `updates` updates.
+
+        Args:
+            run: The training state to save.
+            updates: Number of updates in the latest step.
+        """
         if self._is_due(run, updates) or (self.every_epochs is not None and run.epoch % self.every_epochs == 0):
             self.save(run)
 
     def finish(self, run: Run) -> None:
-        """Save the final checkpoint, unless this step has already been saved."""
+        """Save the final checkpoint, unless this step has already been saved.
+
+        Args:
+            run: The training state to save.
+        """
         if self._last_saved != (run.epoch, run.step):
             self.save(run)
 
     def save(self, run: Run) -> None:
-        """Write a checkpoint of `run`, then delete expired checkpoints and any with a later step number."""
+        """Write a checkpoint of `run`, then delete expired checkpoints and any with a later step number.
+
+        Args:
+            run: The training state to save.
+        """
         name = f"step-{run.step:08d}"
         path = self._retention.path(name)
         if self.lock is not None and self.lock.lost:
@@ -154,6 +172,9 @@ class Checkpoints:
 
     def begin(self, run: Run) -> None:
         """Scan the folder for existing checkpoints before the first step.
+
+        Args:
+            run: The initial or restored training state.
 
         Raises:
             ConfigError: If there is not enough disk space for one checkpoint of `run`.

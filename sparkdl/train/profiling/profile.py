@@ -32,7 +32,11 @@ class Profile:
 
     @contextmanager
     def span(self, name: str) -> Iterator[None]:
-        """Time the body of a `with` block under `name`."""
+        """Time the body of a `with` block under `name`.
+
+        Args:
+            name: Name of the span. It is recorded as a child of the enclosing span.
+        """
         self._stack.append(name)
         path = (self.where, *self._stack)
         started = time.perf_counter()
@@ -43,7 +47,11 @@ class Profile:
             self._stack.pop()
 
     def merge(self, other: Profile) -> None:
-        """Add another profile's calls and seconds, in place."""
+        """Add another profile's calls and seconds, in place.
+
+        Args:
+            other: The profile to add, which is not modified.
+        """
         for path, seconds in other.seconds.items():
             self._add(path, seconds, other.calls[path])
 
@@ -53,7 +61,11 @@ class Profile:
 
     @classmethod
     def from_dict(cls, spans: Mapping[str, Mapping[str, float]]) -> Profile:
-        """Rebuild a profile from the output of `to_dict`."""
+        """Rebuild a profile from the output of `to_dict`.
+
+        Args:
+            spans: The "seconds" and "calls" of each span, keyed by its path.
+        """
         profile = cls()
         for text, span in spans.items():
             profile._add(tuple(text.split(" > ")), span["seconds"], int(span["calls"]))
