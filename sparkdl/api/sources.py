@@ -17,15 +17,30 @@ from sparkdl.backends import Backend, LocalBackend, ProcessBackend, Shards
 from sparkdl.compiled.blas import multiplying_alone
 from sparkdl.data import DataInfo, DataSpec, LabelMap, LocalShards, Placement, Preparation, spool_local
 from sparkdl.data.io.files import FileTable, open_files
+from sparkdl.data.tabular.column_types import Kind, PretrainedKind
+from sparkdl.data.text.detection import SAMPLE_ROWS, detect_kind, is_detectable
+from sparkdl.data.text.encoders import load_encoders
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.resources import available_cpus
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
 
-__all__ = ["Master", "arrow_rows", "as_table", "backend_of", "is_spark_frame", "read_rows", "spooled"]
+__all__ = [
+    "Detect",
+    "Master",
+    "Refine",
+    "arrow_rows",
+    "as_table",
+    "backend_of",
+    "is_spark_frame",
+    "read_rows",
+    "spooled",
+]
 
 Master = Literal["threads", "processes"]
+Detect = Callable[[Sequence[str], Sequence[str]], dict[str, Kind]]  # (columns, missing markers) -> detected kinds
+Refine = Callable[[DataSpec, Detect], DataSpec]
 
 
 def is_spark_frame(data: object) -> TypeGuard[DataFrame]:
@@ -72,6 +87,7 @@ def spooled(
     master: Master | Backend = "threads",
     placement: Callable[[int], Placement] = Placement.of,
     info: DataInfo | None = None,
+    refine: Refine | None = None,
 ) -> Iterator[tuple[Backend, Shards]]:
     """Materialize data as shards, yield them with their backend, and delete them on exit.
 
@@ -85,20 +101,27 @@ def spooled(
         master: Backend for data that is not a Spark DataFrame.
         placement: Function from the number of workers to the assignment of rows to ranks.
         info: Data description of an existing model, whose reader choices apply to paths.
+        refine: Adapts the spec, given a function that detects free text and sparse vectors in the first rows.
 
     Raises:
         DataError: If the data is unusable.
         ConfigError: If `placement` rejects the number of workers.
     """
+    spec = load_encoders(spec)
     if is_spark_frame(data):
+        from sparkdl.backends.spark.broadcast import share_once
         from sparkdl.data.spark.materialize import spool
+        from sparkdl.data.spark.sampling import detect_kinds
         from sparkdl.data.spark.session import parallelism
         from sparkdl.data.spark.vector_metadata import check_attributes, record_attributes
 
         if info is not None:
             check_attributes(data, info, spec.read_columns)
         ranks = placement(workers or parallelism(data.sparkSession))
-        with spool(data, spec, ranks, valid_df=valid, labels=labels, preprocess=preprocess) as shards:
+        spec = spec if refine is None else refine(spec, partial(detect_kinds, data))
+        has_encoder = any(isinstance(kind, PretrainedKind) and kind.encoder for kind in spec.columns.values())
+        share = partial(share_once, data.sparkSession) if has_encoder else None
+        with spool(data, spec, ranks, valid_df=valid, labels=labels, preprocess=preprocess, share=share) as shards:
             shards.info = record_attributes(data, shards.info)
             if valid is not None:
                 check_attributes(valid, shards.info, spec.read_columns)
@@ -109,7 +132,7 @@ def spooled(
         info = DataInfo(spec, (), (), (), (), preprocess, labels)
     with (
         _materialize_locally(
-            data, valid, spec, info, placement(workers), labels=labels, preprocess=preprocess
+            data, valid, spec, info, placement(workers), refine, labels=labels, preprocess=preprocess
         ) as local,
         multiplying_alone() if workers > 1 else nullcontext(),  # BLAS threads would compete with the workers
     ):
@@ -118,9 +141,16 @@ def spooled(
 
 @contextmanager
 def _materialize_locally(
-    data: object, valid: object, spec: DataSpec, info: DataInfo | None, placement: Placement, **fitted: Any
+    data: object,
+    valid: object,
+    spec: DataSpec,
+    info: DataInfo | None,
+    placement: Placement,
+    refine: Refine | None,
+    **fitted: Any,
 ) -> Iterator[LocalShards]:
     train = _open(data, spec, info)
+    spec = spec if refine is None else refine(spec, partial(_detect_kinds, train))
     files = train if isinstance(train, FileTable) else None
     held_out = None if valid is None else _open(valid, spec, info, files)
     with tempfile.TemporaryDirectory(prefix="sparkdl-") as folder:
@@ -135,6 +165,18 @@ def _materialize_locally(
         with write(placement, **fitted) as local:
             local.over = partial(write, labels=local.info.labels, preprocess=local.info.preprocess)
             yield local
+
+
+def _detect_kinds(table: FileTable | pa.Table, names: Sequence[str], missing: Sequence[str]) -> dict[str, Kind]:
+    """Find free text and wide sparse vectors among the named columns, from the first rows."""
+    schema, batches, remaining = table.schema, [], SAMPLE_ROWS
+    names = [name for name in names if schema.names.count(name) == 1 and is_detectable(schema.field(name).type)]
+    for batch in _iterate_batches(table) if names else ():
+        batches.append(batch.select(names).slice(0, remaining))
+        if not (remaining := remaining - batches[-1].num_rows):
+            break
+    kinds = {name: detect_kind(pa.chunked_array([b[name] for b in batches]), missing) for name in names if batches}
+    return {name: kind for name, kind in kinds.items() if kind is not None}
 
 
 def read_rows(data: object, info: DataInfo, labelled: bool = False) -> Iterator[pa.RecordBatch]:

@@ -14,7 +14,18 @@ from sparkdl.data.shards.reader import ShardReader
 from sparkdl.data.shards.shard import Handle, Piece, Shard, ShardMissing
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.synthetic import synthetic
-from sparkdl.data.tabular.column_types import KINDS, Categories, Category, Kind, Number, Sequence, Time
+from sparkdl.data.tabular.column_types import (
+    KINDS,
+    Categories,
+    Category,
+    Image,
+    Kind,
+    Number,
+    Sequence,
+    SparseVector,
+    Text,
+    Time,
+)
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder
 from sparkdl.data.vision.augment import AUGMENTATIONS, Augmentation, ColorJitter, Cutout, Flip, RandomCrop, augment
 
@@ -31,6 +42,7 @@ __all__ = [
     "DataSpec",
     "Flip",
     "Handle",
+    "Image",
     "Kind",
     "LabelMap",
     "LocalShards",
@@ -46,7 +58,9 @@ __all__ = [
     "Shard",
     "ShardMissing",
     "ShardReader",
+    "SparseVector",
     "TableEncoder",
+    "Text",
     "Time",
     "augment",
     "packed_rows",

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from sparkdl._typing import Shape
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import Packing
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.column_types import kind_from_json, kind_to_json
+from sparkdl.data.tabular.column_types import PretrainedKind, kind_from_json, kind_to_json
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder, match_model
+
+if TYPE_CHECKING:
+    from sparkdl.pretrained import Encoder
 
 __all__ = ["DataInfo", "TargetScale"]
 
@@ -64,6 +67,12 @@ class DataInfo:
     def valid_rows(self) -> int:
         """Total number of validation rows."""
         return sum(self.valid_counts)
+
+    @property
+    def encoders(self) -> dict[str, Encoder]:
+        """The pretrained encoder of each column that has one. The weights of a tuned encoder are in the model."""
+        kinds = self.preprocess.kinds if isinstance(self.preprocess, TableEncoder) else {}
+        return {name: k.get_encoder() for name, k in kinds.items() if isinstance(k, PretrainedKind) and k.encoder}
 
     @property
     def scoring_spec(self) -> DataSpec:

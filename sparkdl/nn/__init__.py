@@ -53,6 +53,7 @@ from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise, HardSwish, Power, PReLU
 from sparkdl.nn.layers.embedding import Embedding
+from sparkdl.nn.layers.embedding_bag import EmbeddingBag
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer
 from sparkdl.nn.layers.layer_norm import GroupNorm, LayerNorm, RMSNorm
 from sparkdl.nn.layers.locally_connected import LocallyConnected2D
@@ -128,6 +129,7 @@ __all__ = [
     "Dropout",
     "Elementwise",
     "Embedding",
+    "EmbeddingBag",
     "Exchange",
     "Expand",
     "FeatureTokens",

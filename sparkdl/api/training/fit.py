@@ -15,18 +15,21 @@ import numpy as np
 
 from sparkdl import nn
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import Master, as_table, backend_of, spooled
+from sparkdl.api.sources import Master, Refine, as_table, backend_of, spooled
+from sparkdl.api.training import finetune
 from sparkdl.api.training.display import FitDisplay
 from sparkdl.api.training.presets import TabularRecipe
 from sparkdl.api.training.resume import CheckpointPlan, find_start, locked_folder
 from sparkdl.api.training.settings import Build, FitSettings, loss_for, named, resolve_callbacks, resolve_training
+from sparkdl.api.training.text import list_tuned_encoders, refine_spec
 from sparkdl.backends import Backend, Shards
 from sparkdl.compiled.blas import multiplying_alone
 from sparkdl.config import ModelConfig, from_python
 from sparkdl.config.settings import settings_of
 from sparkdl.data import DataSpec
+from sparkdl.data.text.encoders import drop_tuned_weights
 from sparkdl.errors import InvalidTypeError
-from sparkdl.fields import check_choice
+from sparkdl.fields import DefaultFloat, check_choice
 from sparkdl.nn import Layer, Loss
 from sparkdl.optim import Optimizer, Schedule
 from sparkdl.strategies import LBFGS, Auto, Strategy, placement_for
@@ -174,6 +177,7 @@ def fit(
         start = find_start(plan, weights, settings, None if config.recipe else training.epochs, runtime)
         options: dict[str, Any] = {"labels": start.labels(classes), "preprocess": start.preprocess(data_spec.dtype)}
         options |= {"valid": valid, "workers": workers, "master": backend, "placement": placement, "info": start.known}
+        options["refine"] = _plan_refinement(config, from_python(DataSpec, spec, "spec"), plan, start.is_fresh)
         with spooled(data, start.spec(data_spec), **options) as (shard_backend, shards):
             training_workers = len(placement(len(shards.handles)).readers)
             task, callbacks = config.task(shards.info, training_workers, start.net)
@@ -182,6 +186,7 @@ def fit(
             _warn_of_idle_workers(task.training, len(shards.handles))
             task, run, writer = start.begin(task, shard_backend, lock, freeze)
             run.settings = settings | settings_of(training=task.training)  # includes values chosen by a preset
+            run.settings["data.valid_fraction"] = task.info.spec.valid_fraction
             display.collector.describe(task, run.settings)
             if on_start is not None:
                 on_start(task)
@@ -195,6 +200,17 @@ def fit(
         hint = f"; repeat the call to resume from the checkpoint in {plan.folder}" if plan else ""
         pass_on(run.signal, f"training was interrupted after {run.step:,} updates{hint}", model)
     return model
+
+
+def _plan_refinement(config: FitSettings, given: DataSpec, plan: CheckpointPlan | None, fresh: bool) -> Refine:
+    """Return the function that adapts the spec to text columns. `given` is the user's own spec."""
+    monitors = [getattr(callback, "monitor", None) for callback in config.callbacks]
+    return functools.partial(
+        refine_spec,
+        infer=fresh and config.detects_text,
+        choose_holdout=isinstance(given.valid_fraction, DefaultFloat),
+        monitored=any([*monitors, plan and plan.keep_best, getattr(config.schedule, "watches", None)]),
+    )
 
 
 def _resolve_checkpoints(value: object) -> CheckpointPlan | None:
@@ -221,6 +237,10 @@ def train_task(
     """
     check_fit(strategy, task)
     warn_of_dense_updates(strategy, task)
+    if pretrained := [encoder for encoder in list_tuned_encoders(task.info) if encoder.weights]:  # only in new models
+        task = replace(task, info=drop_tuned_weights(task.info))
+        if not run.step:
+            finetune.begin(task, run, pretrained, shards, backend)
     first_step, loop, training = run.step, Loop(task, run, callbacks, checkpoints), task.training
     batch_work = training.batch_size * task.model.net.cost(task.model.in_shape).work
     serial_blas = batch_work < MIN_PARALLEL_BLAS_WORK or training.virtual_workers is not None

@@ -15,10 +15,13 @@ import numpy as np
 
 from sparkdl.api._filesystem import locate
 from sparkdl.api.model import described
+from sparkdl.api.training import finetune
 from sparkdl.api.training.presets import find_legacy_target_scale
+from sparkdl.api.training.text import list_tuned_encoders
 from sparkdl.backends import Backend
 from sparkdl.config.settings import Settings, differences, settings_of
 from sparkdl.data import DataInfo, DataSpec, LabelMap, Preparation, TableEncoder
+from sparkdl.data.text.encoders import drop_tuned_weights, restore_encoders
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Layout, freeze
@@ -99,6 +102,11 @@ class Start:
     known: DataInfo | None = None
 
     @property
+    def is_fresh(self) -> bool:
+        """Whether the fit trains a new model, with neither saved weights nor a checkpoint."""
+        return self.weights is None and self.checkpoint is None
+
+    @property
     def net(self) -> Settings | None:
         """Flattened settings of the stored network, or None if they are unavailable."""
         if self.checkpoint is not None:
@@ -170,6 +178,12 @@ class Start:
         if self.checkpoint is not None:
             self.check_differences([*differences(self.checkpoint.about("net"), net), *_compare_data(self.known, info)])
         params = task.model.init(np.random.default_rng((task.training.seed, INIT)), dtype)
+        if tuned := list_tuned_encoders(info):
+            frozen = [*finetune.frozen_patterns(task.model.net, info.shape), *frozen]
+            if self.weights is None and not all(encoder.weights for encoder in tuned):
+                raise ConfigError("A new network cannot reuse a fine-tuned encoder. Export it and name the folder.")
+            finetune.load_weights(task.model, params, tuned)
+            task = task if self.is_fresh else replace(task, info=drop_tuned_weights(info))
         if self.weights is not None and (frozen or self.checkpoint is None):  # checkpoints omit frozen parameters
             known = described(self.weights.data, self.weights.path) if self.weights.data else None
             self.weights.fill(task.model.layout, params, _measure_growth(known, info))
@@ -256,7 +270,7 @@ def find_start(
                 "both are unchanged, and resuming without target standardization",
                 checkpoint.path,
             )
-    return start
+    return replace(start, known=known and restore_encoders(known, None if saved is None else saved.encoders))
 
 
 def _warn_of_schedule_change(checkpoint: Checkpoint, task: Task, run: Run) -> None:

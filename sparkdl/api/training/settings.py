@@ -11,7 +11,9 @@ from typing import Any, cast
 
 from sparkdl._text import suggest
 from sparkdl._typing import Shape
+from sparkdl.api.training import finetune
 from sparkdl.api.training.presets import RECIPES, Choices, TabularRecipe, recipe_for
+from sparkdl.api.training.text import apply_preset, check_inputs_are_read, embed_columns, list_tuned_encoders
 from sparkdl.config import SCHEMA, ModelConfig, Where, changed, from_python
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.settings import Settings
@@ -79,11 +81,20 @@ class FitSettings:
     @property
     def chosen(self) -> Choices:
         """The components known before reading the data. With a preset, those not given by the user are None."""
+        return self._given if self.recipe else self._apply_defaults(self._given)
+
+    @property
+    def detects_text(self) -> bool:
+        """Whether free text and sparse vectors are detected, which they are for the networks "tabular" and "mlp"."""
+        config = getattr(self.net, "__self__", None)  # set if the builder is `ModelConfig.net`
+        return bool(self.recipe) or self.net is ZOO["mlp"] or (isinstance(config, ModelConfig) and config.name == "mlp")
+
+    @property
+    def _given(self) -> Choices:
         loss, optimizer, schedule = (
             cast(Any, None if isinstance(v, Mapping) else v) for v in (self.loss, self.optimizer, self.schedule)
         )
-        chosen = Choices(loss, optimizer, schedule, self.training, self.callbacks)
-        return chosen if self.recipe else self._apply_defaults(chosen)
+        return Choices(loss, optimizer, schedule, self.training, self.callbacks)
 
     @property
     def computed(self) -> dict[str, Any]:
@@ -122,8 +133,11 @@ class FitSettings:
         """
         chosen, net, metrics = self.chosen, self.net, cast(Sequence[Metric], self.metrics)
         if self.recipe is not None:
-            chosen, net = self._apply_defaults(self.recipe.complete(info, chosen)), self.recipe.net(info, known)
+            chosen, net = apply_preset(self.recipe, info, chosen, known)
+            chosen = self._apply_defaults(chosen)
             metrics = self.recipe.metrics(metrics, chosen.loss)
+        elif list_tuned_encoders(info):
+            chosen = self._apply_defaults(finetune.complete(_build_network(cast(Any, net), info, 1), info, self._given))
         loss, optimizer, schedule, training, callbacks = chosen
         assert loss is not None
         assert optimizer is not None
@@ -200,7 +214,8 @@ def _build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo
     outputs = len(info.labels.classes) if info.labels is not None else math.prod(info.target_shape)
     try:
         loss = loss if info.labels is None else loss.for_classes(info.labels.classes, info.class_counts)
-        built = _build_network(net, info.shape, outputs)
+        built = _build_network(net, info, outputs)
+        check_inputs_are_read(built, info)
         if info.target_scale is not None and loss.of_errors and gives_any_value(built):
             loss = standardized(loss, *info.target_scale)
         else:
@@ -214,8 +229,9 @@ def _build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo
         raise ConfigError(f"The model does not fit the data, whose samples have shape {info.shape}: {e}{labels}") from e
 
 
-def _build_network(net: Layer | Build, shape: Shape, outputs: int) -> Layer:
+def _build_network(net: Layer | Build, info: DataInfo, outputs: int) -> Layer:
     """Build the network, prepending a `TableEmbedding` if it cannot read tabular input fields itself."""
+    shape = info.shape
     built = net if isinstance(net, Layer) else net(shape, outputs)
     first = built
     while isinstance(first, Sequential) and first.layers:
@@ -225,7 +241,7 @@ def _build_network(net: Layer | Build, shape: Shape, outputs: int) -> Layer:
         or isinstance(first, TableEmbedding)
         or (isinstance(first, Graph) and first.inputs)
     ):
-        return built
-    embedding = TableEmbedding(shape.parts)
+        return embed_columns(built, info)
+    embedding = embed_columns(TableEmbedding(shape.parts), info)
     rest = net if isinstance(net, Layer) else net(embedding.out_shape(shape), outputs)
     return Sequential((embedding, *(rest.layers if isinstance(rest, Sequential) else (rest,))))

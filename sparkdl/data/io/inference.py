@@ -24,7 +24,7 @@ from sparkdl.data.io.normalize import NUMBER, normalize_text, trim_and_mask
 from sparkdl.data.io.options import OPTION_HELP, ReaderOptions
 from sparkdl.data.io.values import BOOLEAN, DECIMAL_COMMA, DECIMAL_POINT, ISO, PLAIN, TEXT, parse_values
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.column_types import Category, Number, Time
+from sparkdl.data.tabular.column_types import Category, Number, Text, Time
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.errors import DataError
 
@@ -95,6 +95,8 @@ def assign_roles(spec: DataSpec, info: DataInfo | None) -> dict[str, Role]:
             roles[name] = "time" if kind.zone or encoder is None else "clock"
         elif isinstance(kind, Category):
             roles[name] = "code"
+        elif isinstance(kind, Text):
+            roles[name] = "text"
     if encoder is not None:
         roles |= {c.name: "text" for c in encoder.columns if c.source == "text" and isinstance(c.kind, Category)}
     if spec.label is not None and info is not None and info.labels is not None and info.labels.type is str:

@@ -1,4 +1,4 @@
-"""Validation of input rows, and their packing into fixed-width blocks addressed to shards."""
+"""Validation of input rows, and their packing into blocks addressed to shards."""
 
 from __future__ import annotations
 
@@ -15,11 +15,13 @@ from sparkdl.data.io.columns import column, matrix, nulls, numeric, scalar
 from sparkdl.data.schema import Field, Packing
 from sparkdl.data.shards.hashing import combine, hash_column, hash_rows, in_validation, keyed
 from sparkdl.data.shards.placement import Placement
-from sparkdl.data.shards.shard import Rows, stored_rows
+from sparkdl.data.shards.shard import Rows, attach_payloads, stored_rows
 from sparkdl.data.stats.dataset import Stats, TrainingRows, complaint
 from sparkdl.data.stats.invalid_rows import Findings
+from sparkdl.data.tabular.columns import record_type
 from sparkdl.data.tabular.entries import as_columns
 from sparkdl.data.tabular.records import Coded, records
+from sparkdl.data.text.values import max_batch_rows, pack_payloads
 from sparkdl.errors import DataError
 
 __all__ = ["FLUSH_BYTES", "LabelledRows", "PackedRows", "joined", "labelled_rows", "pack_batches", "packed_rows"]
@@ -62,7 +64,8 @@ def pack_batches(
         valid: Whether all rows are validation rows. None applies the spec's split.
 
     Yields:
-        Blocks with the columns x (fixed-size bytes), y, optional weight w and hash h, then one block of statistics.
+        Blocks with the columns x (fixed-size bytes), y, optional weight w, optional variable-length values v and hash
+        h, then one block of statistics.
     """
     packer = _Packer(packing, place, valid)
     pending: list[tuple[pa.RecordBatch, Array]] = []
@@ -100,6 +103,7 @@ def packed_rows(batch: pa.RecordBatch, packing: Packing, start: int = 0) -> tupl
     problems, field = Findings(batch.num_rows, start=start), packing.features
     if field.kind == "table":
         x, _ = records(field.table, as_columns(batch, packing.spec, problems), packing.spec.missing, problems)
+        x = attach_payloads(x, pack_payloads(field.table, batch, packing.spec.missing, problems, x))
     else:
         x, field = matrix(field, batch, problems)
     stats = Stats()
@@ -137,13 +141,15 @@ class _Packer:
         self.usable: Array = np.empty(0, bool)  # valid rows of the last slice
         self._partition, self._valid = place, valid
         self._categories: dict[str, Coded] = {}
+        self._payloads: Array | None = None
 
     @property
     def piece_rows(self) -> int:
         """Number of rows to pack at once, about FLUSH_BYTES of features."""
         if self.features.shape is None:
             return 1 if self.features.kind == "image" else FIRST_ROWS
-        return max(1, FLUSH_BYTES // self.features.row_bytes)
+        rows = max(1, FLUSH_BYTES // self.features.row_bytes)
+        return min(rows, max_batch_rows(self.features.table) or rows)
 
     def pack(self, piece: pa.RecordBatch) -> tuple[pa.RecordBatch, Array] | None:
         """Return the valid rows, packed, and their validation mask. Return None if no row is valid."""
@@ -151,6 +157,7 @@ class _Packer:
         if self.features.kind == "table":
             table = as_columns(piece, spec, problems)
             rows, self._categories = records(self.features.table, table, spec.missing, problems)
+            self._payloads = pack_payloads(self.features.table, table, spec.missing, problems, rows)
             x = rows.view(f"V{rows.itemsize}")[:, None]
         else:
             x, self.features = matrix(self.features, piece, problems)
@@ -168,6 +175,7 @@ class _Packer:
             keys = pa.record_batch({name: column(piece, name) for name in (*spec.key, spec.valid_column) if name})
             x, y, piece = x[kept], y.filter(ok), keys.filter(ok) if keys.num_columns else keys
             self._categories = {name: coded.rows(kept) for name, coded in self._categories.items()}
+            self._payloads = None if self._payloads is None else self._payloads[kept]
             w = None if w is None else w.filter(ok)
         return self._assemble(piece, np.ascontiguousarray(x), y, w)
 
@@ -198,6 +206,11 @@ class _Packer:
         self.stats.learn(self._packing, rows, ~valid)
         columns = [_attach_metadata("x", _to_fixed_binary(x), self.features), _attach_metadata("y", y, self.label)]
         columns += [] if w is None else [(pa.field("w", pa.float64()), w)]
+        if self._payloads is not None:
+            assert self.stats.table is not None
+            table, counted = self.features.table, ~valid if rows.w is None else ~valid & (rows.w > 0)
+            self.stats.table.add_embeddings(table, x[counted, 0].view(record_type(table)), self._payloads[counted])
+            columns += [(pa.field("v", pa.large_binary()), pa.array(self._payloads, pa.large_binary()))]
         columns += [(pa.field("h", pa.uint64()), pa.array(h))]
         return pa.RecordBatch.from_arrays([a for _, a in columns], schema=pa.schema([f for f, _ in columns])), valid
 

@@ -19,6 +19,7 @@ __all__ = ["Batch", "ShardReader"]
 Batch = tuple[Array, Array, Array | None]
 KEPT_BYTES = 64 << 20  # shards up to this size are preprocessed once for all epochs
 CHUNK_ROWS = 8192
+BAG_EXPANSION = 24  # approximate bytes of n-grams per byte of stored text
 
 
 class ShardReader:
@@ -85,17 +86,18 @@ class ShardReader:
 
     @cached_property
     def _cached_train(self) -> Batch | None:
-        return self._preprocess_all(self._train)
+        return self._preprocess_all(self._train, self.handle.train.bytes)
 
     @cached_property
     def _cached_valid(self) -> Batch | None:
-        return self._preprocess_all(self._valid)
+        return self._preprocess_all(self._valid, self.handle.valid.bytes)
 
-    def _preprocess_all(self, shard: Shard) -> Batch | None:
+    def _preprocess_all(self, shard: Shard, file_bytes: int) -> Batch | None:
         """Preprocess a whole shard if it is small, since doing so per batch costs as much as a small network."""
         info = self.info
         width = 8 * (math.prod(info.shape) + math.prod(info.target_shape) + 1)
-        if not 0 < shard.rows * width <= KEPT_BYTES:
+        has_bags = any(part.sparse for part in getattr(info.shape, "parts", ()))
+        if not 0 < shard.rows * width + has_bags * BAG_EXPANSION * file_bytes <= KEPT_BYTES:
             return None
         x, y, w = zip(*map(self._preprocess, shard.chunks(CHUNK_ROWS)), strict=True)
         return np.concatenate(x), np.concatenate(y), None if w[0] is None else np.concatenate(w)

@@ -14,7 +14,7 @@ from sparkdl._typing import Array
 from sparkdl.data.shards.records import Record, record
 from sparkdl.errors import SparkdlError
 
-__all__ = ["Handle", "Piece", "Rows", "Shard", "ShardMissing", "stored_columns", "stored_rows"]
+__all__ = ["Handle", "Piece", "Rows", "Shard", "ShardMissing", "attach_payloads", "stored_columns", "stored_rows"]
 
 RESIDENT_BYTES = 64 << 20  # larger files have their pages released after each access
 
@@ -119,7 +119,7 @@ class Shard:
                     target[destinations] = _take_rows(batch[name], rows)
                 self._release(i)
         x = out["x"] if self._record is None else self._record.matrix(out["x"])
-        return Rows(x, out["y"], out.get("w"))
+        return Rows(attach_payloads(x, out.get("v")), out["y"], out.get("w"))
 
     def chunks(self, rows: int) -> Iterator[Rows]:
         """Yield all rows, `rows` at a time. Hash order makes sums independent of the order of writing."""
@@ -168,12 +168,23 @@ class Shard:
             self._map.madvise(mmap.MADV_DONTNEED, *self._page_ranges[i])
 
 
+def attach_payloads(records: Array, payloads: Array | None) -> Array:
+    """Pair records (N,) with their variable-length values (N,), if any, as the fields "record" and "payload"."""
+    if payloads is None:
+        return records
+    raw = f"V{records.itemsize}"
+    rows = np.empty(len(records), [("record", raw), ("payload", object)])
+    rows["record"], rows["payload"] = records.view(raw), payloads
+    return rows
+
+
 def stored_rows(batch: pa.RecordBatch) -> Rows:
     """Convert a batch of packed rows to NumPy arrays, keeping their order."""
     columns = stored_columns(batch)
     rows, packed = np.arange(batch.num_rows), record(batch.schema.field("x").metadata[b"dtype"].decode())
     x = columns["x"] if packed is None else packed.matrix(columns["x"])
-    return Rows(x, _take_rows(columns["y"], rows), columns.get("w"))
+    payloads = _take_rows(columns["v"], rows) if "v" in columns else None
+    return Rows(attach_payloads(x, payloads), _take_rows(columns["y"], rows), columns.get("w"))
 
 
 def stored_columns(batch: pa.RecordBatch) -> dict[str, Any]:
@@ -183,7 +194,7 @@ def stored_columns(batch: pa.RecordBatch) -> dict[str, Any]:
 
 def _find_page_range(batch: pa.RecordBatch, base: int) -> tuple[int, int]:
     """Return the page-aligned (start, length) of a batch's buffers, in bytes from the address `base`."""
-    buffers = [b for column in batch.columns for b in column.buffers() if b is not None]
+    buffers = [b for column in batch.columns for b in column.buffers() if b is not None and b.size]
     start = min(b.address for b in buffers) - base
     stop = max(b.address + b.size for b in buffers) - base
     start -= start % mmap.PAGESIZE
@@ -191,8 +202,8 @@ def _find_page_range(batch: pa.RecordBatch, base: int) -> tuple[int, int]:
 
 
 def _view(field: pa.Field, values: pa.Array) -> Any:
-    """View a packed column as a NumPy array without copying. String columns stay Arrow arrays."""
-    if pa.types.is_string(values.type):
+    """View a packed column as a NumPy array without copying. Variable-length columns stay Arrow arrays."""
+    if pa.types.is_string(values.type) or pa.types.is_large_binary(values.type):
         return values
     if not pa.types.is_fixed_size_binary(values.type):
         return np.from_dlpack(values)  # to_numpy() would import pandas, half a second of a worker's first step

@@ -16,6 +16,8 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial, reduce
+from types import SimpleNamespace
+from typing import Any
 
 import pyarrow as pa
 from pyspark import TaskContext
@@ -48,6 +50,7 @@ __all__ = ["SparkShards", "freeze_modules", "packing_of", "readable", "scratch_f
 log = logging.getLogger(__name__)
 
 BLOCKS = "part int, valid boolean, rows binary, note string"
+Share = Callable[[Any], Any]  # returns a small reference, whose `value` attribute tasks can read
 
 
 class SparkShards:
@@ -111,6 +114,7 @@ def spool(
     valid_df: DataFrame | None = None,
     labels: LabelMap | None = None,
     preprocess: Preparation | None = None,
+    share: Share | None = None,
 ) -> SparkShards:
     """Write a DataFrame as one shard per rank to the executors' scratch space. On failure, no shard is left.
 
@@ -121,6 +125,7 @@ def spool(
         valid_df: Separate validation data.
         labels: Classes of an existing model. By default they are learned from the data.
         preprocess: Preprocessing of an existing model. By default it is fitted to the data.
+        share: Sends large values, such as pretrained encoders, to the executors. By default tasks carry them.
 
     Raises:
         DataError: If the data is unreadable or invalid.
@@ -140,12 +145,12 @@ def spool(
                 (valid_df, aligned(match_model(packing_of(valid_df, packing.further), preprocess), packing), True)
             )
         try:
-            kept = persisted(_plan_write(tables, placement, folder, scan=True))
+            kept = persisted(_plan_write(tables, placement, folder, share, scan=True))
             handles = kept.collect()
         except SPARK_ERRORS as e:
             if not is_not_plain(e):
                 raise
-            kept = persisted(_plan_write(tables, placement, folder, scan=False))
+            kept = persisted(_plan_write(tables, placement, folder, share, scan=False))
             handles = kept.collect()
         info = conclude(handles, packing, labels, preprocess, placement)
     except BaseException as e:
@@ -161,7 +166,7 @@ def spool(
     log.info("wrote %s to %d shards (%.1f MB) in %.1f s", rows, parts, megabytes, time.monotonic() - started)
 
     def over(ranks: Placement, labels: LabelMap | None, preprocess: Preparation) -> SparkShards:
-        return spool(df, spec, ranks, valid_df=valid_df, labels=labels, preprocess=preprocess)
+        return spool(df, spec, ranks, valid_df=valid_df, labels=labels, preprocess=preprocess, share=share)
 
     return SparkShards(kept, handles, info, folder, over)
 
@@ -187,19 +192,35 @@ def _to_arrow_field(field: StructField, zone: str) -> pa.Field:
 
 
 def _plan_write(
-    tables: Sequence[tuple[DataFrame, Packing, bool | None]], placement: Placement, folder: str, scan: bool
+    tables: Sequence[tuple[DataFrame, Packing, bool | None]],
+    placement: Placement,
+    folder: str,
+    share: Share | None,
+    scan: bool,
 ) -> DataFrame:
     """Build the DataFrame that writes the shards and yields their handles.
 
     Each of `tables` is (data, packing, whether it is validation data). `scan` lets tasks read Parquet files directly.
     """
-    packed = []
-    for df, packing, valid in tables:
+    packed, packings = [], [packing for _, packing, _ in tables]
+    shared = SimpleNamespace(value=packings) if share is None else share(packings)
+    for i, (df, packing, valid) in enumerate(tables):
         names = packing.spec.read_columns
         source, read = (scan and read_by_tasks(df, names)) or read_by_spark(df, names)
-        packed.append(source.mapInArrow(partial(_pack_task, packing, read, placement, valid), BLOCKS))
+        packed.append(source.mapInArrow(partial(_run_task, _pack_task, shared, i, (read, placement, valid)), BLOCKS))
     blocks = repartition_by_id(reduce(DataFrame.unionAll, packed), len(placement.parts), "part")
-    return blocks.mapInArrow(partial(_write_task, folder, tables[0][1]), HANDLES)
+    return blocks.mapInArrow(partial(_run_task, partial(_write_task, folder), shared, 0, ()), HANDLES)
+
+
+def _run_task(
+    task: Callable[..., Iterator[pa.RecordBatch]],
+    packings: Any,
+    index: int,
+    extra: Any,
+    batches: Iterator[pa.RecordBatch],
+) -> Iterator[pa.RecordBatch]:
+    """Run a task on one of the shared packings, the arguments `extra` and the batches."""
+    return task(packings.value[index], *extra, batches)
 
 
 def _pack_task(

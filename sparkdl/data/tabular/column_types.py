@@ -2,26 +2,35 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
-from typing import Any, Literal
+from dataclasses import dataclass, field, fields, replace
+from typing import TYPE_CHECKING, Any, Literal
 
 import pyarrow as pa
+from typing_extensions import Self
 
 from sparkdl import limits
-from sparkdl.data.io.arrow import is_list, is_number, is_text, is_whole
+from sparkdl.data.io.arrow import is_list, is_number, is_text, is_vector, is_whole
 from sparkdl.data.io.zones import normalize_zone
 from sparkdl.errors import ConfigError, DataError, InvalidValueError
 from sparkdl.fields import COUNT, NATURAL, check_fields
+
+if TYPE_CHECKING:
+    from sparkdl.pretrained import Encoder
 
 __all__ = [
     "KINDS",
     "TIME_PARTS",
     "Categories",
     "Category",
+    "Image",
     "Kind",
     "Number",
+    "PretrainedKind",
     "Sequence",
+    "SparseVector",
+    "Text",
     "Time",
     "alike",
     "infer",
@@ -33,6 +42,7 @@ __all__ = [
 FIELD_LIMITS = {
     "hash": limits.MAX_HASH_BUCKETS,
     "length": limits.MAX_LIST_LENGTH,
+    "max_length": limits.MAX_LIST_LENGTH,
     "bins": limits.MAX_BINS,
     "dim": limits.MAX_EMBEDDING_DIM,
 }
@@ -41,7 +51,7 @@ TIME_PARTS = ("minute", "hour", "weekday", "monthday", "yearday", "month")
 
 @dataclass(frozen=True)
 class Kind:
-    """Base class of the column kinds: Number, Category, Categories, Sequence and Time."""
+    """Base class of the column kinds, such as Number, Category and Text."""
 
     def __post_init__(self) -> None:
         check_fields(self)
@@ -134,6 +144,112 @@ class Time(Kind):
         object.__setattr__(self, "zone", self.zone and normalize_zone(self.zone))
 
 
+@dataclass(frozen=True)
+class SparseVector(Kind):
+    """A wide vector that is mostly zeros, such as the output of HashingTF. Only nonzero entries cost memory and time.
+
+    Args:
+        size: Length of the vectors.
+        dim: Embedding dimension. 0 lets the network choose.
+    """
+
+    size: int = field(metadata=COUNT)
+    dim: int = field(default=0, metadata=NATURAL)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        limits.check_limit("size", self.size, limits.MAX_HASH_BUCKETS)
+
+
+@dataclass(frozen=True)
+class PretrainedKind(Kind):
+    """Base class of the kinds that can use a pretrained encoder.
+
+    Once the driver has loaded the encoder, the kind carries it to the workers. It is not a field, so it is absent from
+    comparisons and from JSON.
+    """
+
+    encoder: str = ""
+    tune: Literal["frozen", "lora", "full"] = "frozen"
+    revision: str = ""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        object.__setattr__(self, "encoder", os.fspath(self.encoder))
+        if not self.encoder and (self.is_tuned or self.revision):
+            raise InvalidValueError("tune and revision apply to a pretrained model. Name one in encoder.")
+
+    @property
+    def is_tuned(self) -> bool:
+        """Whether the encoder is trained as part of the network."""
+        return self.tune != "frozen"
+
+    @property
+    def is_frozen(self) -> bool:
+        """Whether an encoder converts each value to a vector while the data is read."""
+        return bool(self.encoder) and not self.is_tuned
+
+    @property
+    def is_loaded(self) -> bool:
+        """Whether this object carries its encoder."""
+        return "_loaded" in vars(self)
+
+    def with_encoder(self, encoder: Encoder) -> Self:
+        """Return an equal kind that carries the loaded `encoder`."""
+        new = replace(self)
+        vars(new)["_loaded"] = encoder
+        return new
+
+    def get_encoder(self) -> Encoder:
+        """Return the loaded encoder, or raise ConfigError if there is none."""
+        if not self.is_loaded:
+            raise ConfigError(f"The encoder {self.encoder!r} is not loaded. Use sparkdl.fit or sparkdl.load.")
+        encoder: Encoder = vars(self)["_loaded"]
+        return encoder
+
+
+@dataclass(frozen=True)
+class Text(PretrainedKind):
+    """Free text in any script, encoded as hashed word and character n-grams or by a pretrained model.
+
+    Null and blank strings are missing values.
+
+    Args:
+        encoder: Hugging Face model name or local folder. Without it, n-grams are used and nothing is downloaded.
+        tune: "frozen" encodes each row once. "lora" trains small adapters in the encoder, and "full" all its weights.
+        revision: Branch, tag or commit of the encoder. Defaults to the latest.
+        max_length: Number of leading tokens to keep. 0 means the encoder's limit, or 1,000 words for n-grams.
+        hash: Number of hash buckets for n-grams.
+        dim: Embedding dimension of n-grams. 0 lets the network choose.
+    """
+
+    max_length: int = field(default=0, metadata=NATURAL)
+    hash: int = field(default=1 << 17, metadata=COUNT)
+    dim: int = field(default=0, metadata=NATURAL)
+
+
+@dataclass(frozen=True)
+class Image(PretrainedKind):
+    """Image files as bytes, or Spark image structs, of any size. A pretrained model encodes them.
+
+    Args:
+        encoder: Hugging Face model name or local folder. Required.
+        tune: "frozen" encodes each row once. "lora" trains small adapters in the encoder, and "full" all its weights.
+        revision: Branch, tag or commit of the encoder. Defaults to the latest.
+        size: Side length in pixels to which images are resized. 0 means the encoder's own.
+    """
+
+    size: int = field(default=0, metadata=NATURAL)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if not self.encoder:
+            raise InvalidValueError(
+                'An image column needs an encoder, such as "timm/resnet18.a1_in1k". To train on images from scratch, '
+                'set data.image = "encoded" instead.'
+            )
+
+
 # Kind names in configuration files and saved models.
 KINDS: dict[str, type[Kind]] = {
     "number": Number,
@@ -141,13 +257,17 @@ KINDS: dict[str, type[Kind]] = {
     "categories": Categories,
     "sequence": Sequence,
     "time": Time,
+    "text": Text,
+    "image": Image,
+    "sparse_vector": SparseVector,
 }
 
 
 def kind_to_json(kind: Kind) -> dict[str, Any]:
     """Return a column kind as a JSON-serializable dict."""
     name = next(name for name, cls in KINDS.items() if cls is type(kind))
-    return {"kind": name, **{key: list(v) if isinstance(v, tuple) else v for key, v in vars(kind).items()}}
+    values = {f.name: getattr(kind, f.name) for f in fields(kind)}
+    return {"kind": name, **{key: list(v) if isinstance(v, tuple) else v for key, v in values.items()}}
 
 
 def kind_from_json(data: Mapping[str, Any]) -> Kind:
@@ -200,6 +320,11 @@ def infer(name: str, kind: pa.DataType) -> Kind:
         raise DataError(
             f"column {name!r} holds lists ({kind}), so data.columns must give its kind and maximum length, for "
             f'example kind="{suggested}" and length=50. Longer lists are truncated.'
+        )
+    if is_vector(kind):
+        raise DataError(
+            f"column {name!r} holds vectors, which are not supported as a feature beside other columns by default. In "
+            'data.columns, set its kind to "sparse_vector" and give its size.'
         )
     raise DataError(
         f"column {name!r} has type {kind}, which is not supported as a feature. Remove it from data.features, or "

@@ -9,14 +9,14 @@ from typing import Literal
 import numpy as np
 import pyarrow as pa
 
-from sparkdl.data.io.arrow import is_list, is_number, is_text, is_whole, plain
-from sparkdl.data.tabular.column_types import Categories, Category, Kind, Number, Time, infer
+from sparkdl.data.io.arrow import is_bytes, is_image, is_list, is_number, is_text, is_vector, is_whole, plain
+from sparkdl.data.tabular.column_types import Categories, Category, Image, Kind, Number, SparseVector, Text, Time, infer
 from sparkdl.data.tabular.column_types import Sequence as Steps
 from sparkdl.errors import DataError
 
 __all__ = ["ColumnSource", "TableColumn", "check_sources", "column_of", "record_type"]
 
-ColumnSource = Literal["text", "whole", "number", "time", "date", "nothing"]
+ColumnSource = Literal["text", "whole", "number", "time", "date", "image", "nothing"]
 
 
 @dataclass(frozen=True)
@@ -36,8 +36,15 @@ class TableColumn:
     arrow_type: pa.DataType = field(default=pa.null(), compare=False, repr=False, kw_only=True)
 
     @property
+    def is_variable(self) -> bool:
+        """Whether values vary in length, so that the record holds only a header. See `data.text.values`."""
+        return isinstance(self.kind, Text | Image | SparseVector)
+
+    @property
     def dtype(self) -> str:
         """NumPy dtype of the column's record field: uint64 codes, int64 microseconds or float64 numbers."""
+        if self.is_variable:
+            return "(3,)u8"
         kind = self.kind
         element = "u8" if isinstance(kind, Category) else "i8" if isinstance(kind, Time) else "f8"
         return f"({kind.length},){element}" if isinstance(kind, Categories | Steps) else element
@@ -51,6 +58,8 @@ def column_of(name: str, kind: pa.DataType, declared: Kind | None, numbers: Numb
         chosen = numbers
     if isinstance(chosen, Time) and pa.types.is_timestamp(kind) and kind.tz is not None:
         chosen = replace(chosen, zone=chosen.zone or kind.tz)
+    if isinstance(chosen, Text | Image | SparseVector):
+        return TableColumn(name, chosen, _find_variable_source(name, kind, chosen), arrow_type=kind)
     needs_list = isinstance(chosen, Categories | Steps)
     if isinstance(chosen, Categories | Steps) and not chosen.length:
         raise DataError(f"column {name!r} needs a maximum list length. Set it in data.columns, as in length=50.")
@@ -130,3 +139,16 @@ def _find_source(name: str, element: pa.DataType, kind: Kind) -> ColumnSource:
         return "number"
     # Types that can exceed int64 are compared by their decimal digits.
     return "whole" if is_whole(element) or pa.types.is_floating(element) else "text"
+
+
+def _find_variable_source(name: str, dtype: pa.DataType, kind: Text | Image | SparseVector) -> ColumnSource:
+    if pa.types.is_null(dtype) or pa.types.is_floating(dtype):  # pandas gives an empty column the type float64
+        return "nothing"
+    if isinstance(kind, Text) and (is_text(dtype) or is_whole(dtype)):
+        return "text"
+    if isinstance(kind, Image) and (is_bytes(dtype) or is_image(dtype)):
+        return "image"
+    if isinstance(kind, SparseVector) and (is_vector(dtype) or (is_list(dtype) and is_number(dtype.value_type))):
+        return "number"
+    expected = {Text: "strings", Image: "image files as bytes, or Spark image structs", SparseVector: "vectors"}
+    raise DataError(f"column {name!r} has type {dtype}, but must hold {expected[type(kind)]}. Convert it first.")

@@ -22,11 +22,12 @@ from sparkdl.data.tabular.features import (
     NumberFeature,
     StepsFeature,
     TimeFeature,
-    feature_from_json,
     feature_to_json,
 )
 from sparkdl.data.tabular.stats import TableStats
 from sparkdl.data.tabular.vocabulary import Vocabulary
+from sparkdl.data.text.features import fit_variable_feature, read_feature
+from sparkdl.data.text.values import split_payloads
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs
 from sparkdl.limits import MAX_VOCABULARY_BYTES
@@ -38,7 +39,7 @@ VOCABULARY_BYTES = MAX_VOCABULARY_BYTES
 
 @dataclass(frozen=True, eq=False)
 class TableEncoder:
-    """Encodes packed tabular records (N,) as a float64 matrix (N, width), with one named input per column.
+    """Encodes packed tabular records (N,) as a matrix (N, width), with one named input per column.
 
     Args:
         features: The fitted encoder of each column.
@@ -70,6 +71,8 @@ class TableEncoder:
                 features.append(CategoryFeature(column, _fit_vocabulary(column, stats, previous)))
             elif previous is not None:
                 features.append(previous)
+            elif column.is_variable:
+                features.append(fit_variable_feature(column, stats))
             elif isinstance(column.kind, Number):
                 features.append(NumberFeature.fit(column, mean[number], std[number], stats.sample.x[:, number]))
             elif isinstance(column.kind, Steps):
@@ -98,6 +101,8 @@ class TableEncoder:
 
     def __call__(self, x: Array) -> Array:
         """Encode records (N,), structured or as raw bytes, as a matrix (N, width)."""
+        if self._has_payloads:
+            return self._encode_with_payloads(x)
         x = x.view(self._record_dtype)
         return np.concatenate([f.encode(x[f"f{i}"]) for i, f in enumerate(self.features)], axis=1)
 
@@ -125,6 +130,17 @@ class TableEncoder:
         bounds = {name: kind for name, kind in spec.columns.items() if isinstance(kind, Category)}
         return {**self.kinds, **bounds}
 
+    def _encode_with_payloads(self, x: Array) -> Array:
+        """Encode the output of `attach_payloads`. In plain records, all variable-length values are missing."""
+        attached = x.dtype.hasobject
+        records = (x["record"].copy() if attached else x).view(self._record_dtype)
+        values = split_payloads(self.columns, records, x["payload"] if attached else np.full(len(x), b"", object))
+        return np.concatenate([f.encode(values.get(i, records[f"f{i}"])) for i, f in enumerate(self.features)], axis=1)
+
+    @cached_property
+    def _has_payloads(self) -> bool:
+        return any(column.is_variable for column in self.columns)
+
     @cached_property
     def _record_dtype(self) -> np.dtype[np.void]:
         return record_type(self.columns)
@@ -141,7 +157,7 @@ class TableEncoder:
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> TableEncoder:
         """Rebuild an encoder from the output of `to_json`."""
-        return cls(tuple(map(feature_from_json, data["table"])))
+        return cls(tuple(map(read_feature, data["table"])))
 
 
 def _check_size(features: Sequence[Feature]) -> None:

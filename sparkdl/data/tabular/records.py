@@ -66,6 +66,8 @@ def records(
         values, target = normalize_layout(batch.column(column.name)), x[f"f{i}"]
         if column.source == "nothing":
             values = _require_missing(column, values, found)
+        if column.is_variable:  # filled by `pack_payloads`
+            continue
         if isinstance(column.kind, Category):
             read = _read_category_lists if isinstance(column.kind, Categories) else _read_categories
             categories[column.name] = coded = read(column, values, missing, found)

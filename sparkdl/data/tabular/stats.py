@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -11,11 +12,12 @@ import pyarrow as pa
 from sparkdl._typing import Array
 from sparkdl.data.stats.moments import Moments
 from sparkdl.data.stats.quantiles import Sample
-from sparkdl.data.tabular.column_types import Category, Number, Time
+from sparkdl.data.tabular.column_types import Category, Number, PretrainedKind, Time
 from sparkdl.data.tabular.column_types import Sequence as Steps
 from sparkdl.data.tabular.columns import TableColumn
 from sparkdl.data.tabular.records import NO_TIME, Coded
 from sparkdl.data.tabular.vocabulary import Counts
+from sparkdl.data.text.values import SIZE, TRUNCATED, split_payloads
 
 __all__ = ["TableStats"]
 
@@ -27,10 +29,11 @@ class TableStats:
         rows: Number of training rows with positive weight.
         moments: Moments of the numeric columns.
         sample: Row sample of the numeric columns, for quantiles.
-        steps: Moments of each sequence column.
+        steps: Moments of each sequence column, and of each frozen encoder's outputs.
         counts: Value counts of each categorical column.
         codes: Corrections to `counts` by hash code, for duplicate rows that moved between training and validation.
         missing: Number of missing values in each column.
+        truncated: Number of values in each variable-length column that were too long.
     """
 
     def __init__(self, numbers: int = 0) -> None:
@@ -40,6 +43,7 @@ class TableStats:
         self.counts: dict[str, Counts] = {}
         self.codes: dict[str, Counts] = {}
         self.missing: dict[str, int] = {}
+        self.truncated = Counter[str]()
 
     @classmethod
     def of(cls, columns: Sequence[TableColumn]) -> TableStats:
@@ -72,6 +76,9 @@ class TableStats:
                     rows = np.bincount((which + 1).ravel(), minlength=len(values) + 1)[1:]
                     counts = self.codes if categories is None else self.counts
                     counts.setdefault(column.name, Counts()).add(values, times * rows)
+            elif column.is_variable:
+                is_missing = x[f"f{i}"][:, SIZE] == 0
+                self.truncated[column.name] += times * int(x[f"f{i}"][:, TRUNCATED].sum())
             else:
                 stored = x[f"f{i}"]
                 is_missing = stored == NO_TIME if isinstance(column.kind, Time) else np.isnan(stored)
@@ -80,6 +87,13 @@ class TableStats:
             empty = is_missing.all(axis=1) if is_missing.ndim > 1 else is_missing
             self.missing[column.name] = self.missing.get(column.name, 0) + times * int(np.count_nonzero(empty))
 
+    def add_embeddings(self, columns: Sequence[TableColumn], x: Array, payloads: Array) -> None:
+        """Add the outputs of frozen encoders, given records x (N,) and their payloads (N,)."""
+        for i, vectors in split_payloads(columns, x, payloads).items():
+            if isinstance(kind := columns[i].kind, PretrainedKind) and kind.is_frozen:
+                matrix = np.frombuffer(b"".join(vectors), np.float32).reshape(-1, kind.get_encoder().dim)
+                self.steps.setdefault(columns[i].name, Moments(matrix.shape[1])).add(matrix)
+
     def values(self, name: str) -> pa.Table:
         """Return the (value, count) table of a categorical column, most frequent first."""
         return self.counts[name].table(self.codes.get(name))
@@ -87,10 +101,11 @@ class TableStats:
     def merge(self, other: TableStats) -> None:
         """Add the statistics of `other`, in place."""
         self.rows += other.rows
+        self.truncated.update(other.truncated)
         self.moments.merge(other.moments)
         self.sample.merge(other.sample)
         for name, moments in other.steps.items():
-            self.steps.setdefault(name, Moments(1)).merge(moments)
+            self.steps.setdefault(name, Moments(moments.columns)).merge(moments)
         for mine, theirs in ((self.counts, other.counts), (self.codes, other.codes)):
             for name, counts in theirs.items():
                 mine.setdefault(name, Counts()).merge(counts)
@@ -107,12 +122,14 @@ class TableStats:
             "counts": {name: counts.to_json() for name, counts in self.counts.items()},
             "codes": {name: counts.to_json() for name, counts in self.codes.items()},
             "missing": self.missing,
+            "truncated": self.truncated,
         }
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> TableStats:
         """Rebuild the statistics from the output of `to_json`."""
         new = cls()
+        new.truncated = Counter(data["truncated"])
         new.rows, new.missing = data["rows"], dict(data["missing"])
         new.moments, new.sample = Moments.from_json(data["moments"]), Sample.from_json(data["sample"])
         new.steps = {name: Moments.from_json(moments) for name, moments in data["steps"].items()}

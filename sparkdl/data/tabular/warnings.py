@@ -24,13 +24,18 @@ MIN_ID_ROWS = 100  # in fewer rows, all values may differ by chance
 
 
 def doubts(columns: Sequence[TableColumn], stats: TableStats, declared: Collection[str]) -> Iterator[str]:
-    """Yield a warning for each suspicious column. Columns whose kind was `declared` are only checked for emptiness."""
+    """Yield a warning for each suspicious column. The kinds of the `declared` columns are not questioned."""
     numeric = (column.name for column in columns if isinstance(column.kind, Number))
     samples = dict(zip(numeric, stats.sample.x.T, strict=True))
     for column in columns:
         name, present = column.name, stats.rows - stats.missing.get(column.name, 0)
         if not present:
             yield f"column {name!r} has no value in any training row. Remove it from data.features."
+        elif stats.truncated[name]:
+            yield (
+                f"column {name!r}: {stats.truncated[name]:,} of {present:,} training texts are too long and were "
+                "truncated. Set max_length in data.columns to change the limit."
+            )
         elif name in declared:
             continue
         elif name in stats.counts:
@@ -65,7 +70,8 @@ def _check_category(column: TableColumn, counts: pa.Table, present: int) -> str 
     if not isinstance(column.kind, Categories) and len(values) >= MIN_SHARE * present >= MIN_SHARE * MIN_ID_ROWS:
         return (
             f"column {name!r} has {len(values):,} different values in {present:,} rows. If it is an identifier, remove "
-            "it from data.features: a model cannot learn from values that occur once."
+            "it from data.features: a model cannot learn from values that occur once. If it is free text, set its "
+            'kind to "text" in data.columns.'
         )
     return None
 

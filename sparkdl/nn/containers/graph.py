@@ -317,6 +317,8 @@ class Graph(Container):
         if x.shape[1:] != (ends[-1],):
             raise InvalidValueError(f"Graph: its inputs take x of shape (N, {ends[-1]}); got {x.shape}. Flatten it?")
         parts = np.split(x, ends[:-1], axis=1)
+        if x.dtype == object:  # only sparse inputs hold objects
+            parts = [part if i.sparse else part.astype(np.float64) for i, part in zip(self.inputs, parts, strict=True)]
         return {i.name: part.reshape(len(x), *i.shape) for i, part in zip(self.inputs, parts, strict=True)}
 
     def _split_outputs(self, shapes: Mapping[str, Shape], dy: Array) -> Values:

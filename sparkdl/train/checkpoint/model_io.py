@@ -1,8 +1,9 @@
 """Saving and loading model folders. A folder is written atomically and contains no pickled data.
 
 model.json           format and package versions, network, loss, input shape, data description, metrics, creation time,
-                     and checksums of all three files
+                     and checksums of all files
 weights.safetensors  one tensor per parameter, named as in the layout; int8 weights have NAME and NAME:scale
+encoders.safetensors only with pretrained encoders: their configurations, tokenizers and frozen weights
 history.json         the training history, as a list of epoch records
 """
 
@@ -32,7 +33,7 @@ from sparkdl.storage.files import Files
 from sparkdl.storage.folders import publish_folder, published
 from sparkdl.storage.records import read_sealed, sealed
 from sparkdl.storage.tensors import check_seal, pack, seal, unpack
-from sparkdl.train.checkpoint.warm_start import FORMAT_VERSION, MODEL, WEIGHTS, fill
+from sparkdl.train.checkpoint.warm_start import ENCODERS, FORMAT_VERSION, MODEL, WEIGHTS, fill, read_encoders
 from sparkdl.train.history import History
 from sparkdl.train.metrics import METRICS, Metric, decode_metric, encode_metric
 
@@ -64,6 +65,7 @@ class ModelState:
         metrics: Metrics that evaluation reports by default.
         history: Training history.
         created: UTC time of saving, in ISO 8601 format.
+        encoders: Tensors of the pretrained encoders of text and image columns.
     """
 
     model: Model
@@ -72,6 +74,7 @@ class ModelState:
     metrics: tuple[Metric, ...] = ()
     history: History = field(default_factory=History)
     created: str = ""
+    encoders: Mapping[str, Array] = field(default_factory=dict, kw_only=True)
 
 
 def save_model(files: Files, path: str, state: ModelState, overwrite: bool = False) -> None:
@@ -117,7 +120,11 @@ def model_files(state: ModelState) -> dict[str, bytes]:
         "weights": seal(weights),
         "history": seal(history),
     }
-    return {WEIGHTS: weights, HISTORY: history, MODEL: sealed(description)}
+    contents = {WEIGHTS: weights, HISTORY: history}
+    if state.encoders:
+        contents[ENCODERS] = pack(state.encoders)
+        description["encoders"] = seal(contents[ENCODERS])
+    return contents | {MODEL: sealed(description)}
 
 
 def load_model(files: Files, path: str, layers: CustomLayers = None, losses: CustomLosses = None) -> ModelState:
@@ -175,7 +182,8 @@ def _load(files: Files, path: str, layers: CustomLayers, losses: CustomLosses) -
     params = np.empty(sum(t.size for t in tensors.values()), record["dtype"])  # bounded by the file size
     fill(params, path, tensors, model.layout)
     metrics = tuple(decode_metric(m) for m in record["metrics"])
-    return ModelState(model, params, record["data"], metrics, History.from_json(history.decode()), record["created"])
+    epochs, encoders = History.from_json(history.decode()), read_encoders(files, path, record)
+    return ModelState(model, params, record["data"], metrics, epochs, record["created"], encoders=encoders)
 
 
 def _read_verified(files: Files, path: str, expected: Mapping[str, Any] | None, max_bytes: int) -> bytes:

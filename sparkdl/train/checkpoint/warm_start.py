@@ -20,6 +20,7 @@ from sparkdl.storage.records import read_sealed
 from sparkdl.storage.tensors import check_seal, seal, unpack
 
 __all__ = [
+    "ENCODERS",
     "FORMAT_VERSION",
     "MODEL",
     "WEIGHTS",
@@ -28,6 +29,7 @@ __all__ = [
     "check_layout",
     "fill",
     "load_weights",
+    "read_encoders",
     "read_weights",
 ]
 
@@ -35,6 +37,7 @@ log = logging.getLogger(__name__)
 
 FORMAT_VERSION = 2  # newest model format
 MODEL, WEIGHTS = "model.json", "weights.safetensors"
+ENCODERS = "encoders.safetensors"
 
 
 class VocabularyGrowth(NamedTuple):
@@ -66,7 +69,7 @@ class SavedWeights(NamedTuple):
     """Named weight tensors read from `path`, with the checksum of their file.
 
     `data` and `net` are the data and network descriptions from model.json. They are None for a standalone safetensors
-    file, which records neither feature scaling nor classes.
+    file, which records neither feature scaling nor classes. `encoders` holds the tensors of pretrained encoders.
     """
 
     path: str
@@ -74,6 +77,7 @@ class SavedWeights(NamedTuple):
     crc32: int
     data: dict[str, Any] | None = None
     net: dict[str, Any] | None = None
+    encoders: dict[str, Array] | None = None
 
     def fill(self, layout: Layout, params: Array, grown: VocabularyGrowth = NO_GROWTH) -> None:
         """Copy the weights into `params` (layout.size,), in place.
@@ -106,20 +110,32 @@ def read_weights(files: Files, path: str) -> SavedWeights:
     folder = path if standalone else published(files, path, (MODEL, WEIGHTS))
     name = path if standalone else posixpath.join(folder, WEIGHTS)
     try:
-        raw, data, net = files.read_bytes(name), None, None
+        raw, data, net, encoders = files.read_bytes(name), None, None, None
         if not standalone and files.exists(posixpath.join(folder, MODEL)):
             record = read_sealed(files, posixpath.join(folder, MODEL))
             check_format_version(record, FORMAT_VERSION, f"The model in {path}")
             check_seal(raw, record["weights"])
-            data, net = record["data"], record["net"]
+            data, net, encoders = record["data"], record["net"], read_encoders(files, folder, record)
         tensors = unpack(raw)
         if any(tensor.dtype == np.int8 for tensor in tensors.values()):
             raise InvalidValueError("int8 weights are for predictions only. Start from the unquantized model.")
-        return SavedWeights(name, tensors, seal(raw)["crc32"], data, net)
+        return SavedWeights(name, tensors, seal(raw)["crc32"], data, net, encoders)
     except FileNotFoundError as e:
         raise ModelFormatError(f"There are no weights in {path}: {name} does not exist.") from e
     except (OSError, KeyError, TypeError, ValueError, MemoryError) as e:
         raise ModelFormatError(f"The weights in {name} cannot be read: {e}") from e
+
+
+def read_encoders(files: Files, folder: str, record: Mapping[str, Any]) -> dict[str, Array]:
+    """Read the pretrained encoders that model.json lists, if any. Raise ValueError if they are missing or damaged."""
+    if "encoders" not in record:
+        return {}
+    path = posixpath.join(folder, ENCODERS)
+    if not files.exists(path) or files.size(path) != record["encoders"]["size"]:
+        raise InvalidValueError(f"{ENCODERS} is missing or incomplete. Copy the whole model folder.")
+    data = files.read_bytes(path)
+    check_seal(data, record["encoders"], "encoders")
+    return unpack(data)
 
 
 def load_weights(files: Files, path: str, layout: Layout, params: Array) -> None:

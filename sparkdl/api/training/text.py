@@ -1,0 +1,166 @@
+"""Networks and default hyperparameters for data with text, image or sparse vector columns."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import groupby
+from typing import TYPE_CHECKING, Any
+
+from sparkdl import nn
+from sparkdl._typing import Shape
+from sparkdl.api.training import finetune
+from sparkdl.api.training.presets import Choices, TabularRecipe
+from sparkdl.data import DataInfo, DataSpec, SparseVector
+from sparkdl.data.tabular.column_types import PretrainedKind
+from sparkdl.data.text.encoders import list_encoder_features
+from sparkdl.errors import ConfigError
+from sparkdl.fields import DefaultInt
+from sparkdl.inputs import Input, Inputs
+from sparkdl.nn.layers.tabular import part_key
+from sparkdl.optim import Adam, Cosine
+from sparkdl.optim.rule import Rule
+
+if TYPE_CHECKING:
+    from sparkdl.api.sources import Detect
+    from sparkdl.config.settings import Settings
+    from sparkdl.pretrained import Encoder
+
+__all__ = ["apply_preset", "check_inputs_are_read", "embed_columns", "list_tuned_encoders", "refine_spec"]
+
+BAG_DIM, BAG_DROPOUT, BAG_LR = 64, 0.6, 0.01
+FROZEN_HIDDEN, FROZEN_DROPOUT, FROZEN_LR = 512, 0.3, 3e-3
+UPDATES, MIN_EPOCHS, MAX_EPOCHS = 750, 3, 20  # the step budget, and the bounds of the epochs derived from it
+MIN_BATCH, MAX_BATCH, MIN_STEPS_PER_EPOCH = 16, 128, 30
+HOLDOUT = 0.05
+MIN_STOPPING_ROWS = 100  # fewer validation rows are too noisy to select an epoch
+
+
+def refine_spec(
+    spec: DataSpec, detect: Detect, *, infer: bool, choose_holdout: bool = False, monitored: bool = True
+) -> DataSpec:
+    """Declare the columns that hold free text or sparse vectors, and adapt the preset's validation split to them.
+
+    Args:
+        spec: The spec, with the preset's defaults applied.
+        detect: Finds the kinds of columns from the first rows.
+        infer: Whether to detect kinds. Existing models keep theirs.
+        choose_holdout: Whether the preset, and not the user, chose `valid_fraction`.
+        monitored: Whether a callback or schedule watches a metric. Otherwise fine-tuning trains on all rows.
+    """
+    is_array = spec.shape or spec.standardize or spec.mean or spec.scale != 1.0 or spec.image != "none"
+    undeclared = [name for name in spec.features if name not in spec.columns]
+    if infer and not is_array and (kinds := detect(undeclared, spec.missing)):
+        spec = replace(spec, columns={**spec.columns, **kinds})
+    if not choose_holdout or not spec.valid_fraction or not _uses_text_preset(spec):
+        return spec
+    return replace(spec, valid_fraction=0.0 if _has_tuned(spec) and not monitored else HOLDOUT)
+
+
+def list_tuned_encoders(info: DataInfo) -> list[Encoder]:
+    """Return the encoders that are trained with the network, in input order."""
+    return [feature.kind.get_encoder() for feature in list_encoder_features(info) if feature.kind.is_tuned]
+
+
+def apply_preset(recipe: TabularRecipe, info: DataInfo, chosen: Choices, known: Settings | None) -> tuple[Choices, Any]:
+    """Return the hyperparameters and the network builder of the default model.
+
+    Data with a tuned encoder, or with nothing but text, images and sparse vectors, gets a shallow network and its own
+    hyperparameters. Other data gets those of `recipe`.
+    """
+    if not _uses_text_preset(info.spec):
+        completed = recipe.complete(info, chosen)
+        if chosen.optimizer is None and isinstance(completed.optimizer, Rule) and _list_column_layers(info):
+            rates = {f"*{pattern}": rate for pattern, rate in completed.optimizer.rates.items()}  # now inside a Graph
+            rates = {"*_bag/E": BAG_LR / completed.optimizer.lr} | rates
+            completed = completed._replace(optimizer=replace(completed.optimizer, rates=rates))
+        return completed, recipe.net(info, known)
+    tuned = _has_tuned(info.spec)
+    frozen = bool(list_encoder_features(info)) and not tuned
+    if tuned:
+        chosen = finetune.complete(embed_columns(_build_shallow(info.shape, 1), info), info, chosen)
+    else:
+        chosen = _complete(chosen, info.train_rows, FROZEN_LR if frozen else BAG_LR)
+    completed = recipe.complete(info, chosen)._replace(training=chosen.training)
+    if tuned or info.valid_rows < MIN_STOPPING_ROWS:
+        completed = completed._replace(callbacks=chosen.callbacks)
+    if recipe.args:  # the user has sized the tabular network
+        return completed, recipe.net(info, known)
+    return completed._replace(loss=chosen.loss), partial(_build_shallow, hidden=FROZEN_HIDDEN if frozen else 0)
+
+
+def embed_columns(net: nn.Layer, info: DataInfo) -> nn.Layer:
+    """Replace a network's leading `TableEmbedding` with a graph that also embeds bags and runs tuned encoders."""
+    if not (layers := _list_column_layers(info)):
+        return net
+    if isinstance(net, nn.Sequential) and net.layers:
+        return nn.Sequential((embed_columns(net.layers[0], info), *net.layers[1:]))
+    if not isinstance(net, nn.TableEmbedding):
+        return net
+    inputs, nodes = zip(*_build_branches(net, layers), strict=True)
+    return nn.Graph(nodes, [node.name for node in nodes], inputs)
+
+
+def check_inputs_are_read(net: nn.Layer, info: DataInfo) -> None:
+    """Raise ConfigError if a network would treat the n-grams, tokens or pixels of a column as plain numbers."""
+    while isinstance(net, nn.Sequential) and net.layers:
+        net = net.layers[0]
+    nodes: Sequence[nn.Node] = net.nodes if isinstance(net, nn.Graph) else ()
+    for name, layer in _list_column_layers(info).items():
+        readers = [node.layer for node in nodes if name in node.inputs]
+        if not readers or not all(isinstance(reader, type(layer)) for reader in readers):
+            raise ConfigError(
+                f'This network cannot read column {name!r}. Use "tabular", "mlp", a list of layers, or a Graph that '
+                f"passes the column to a {type(layer).__name__} node. A frozen encoder works with any tabular network."
+            )
+
+
+def _has_tuned(spec: DataSpec) -> bool:
+    return any(isinstance(kind, PretrainedKind) and kind.is_tuned for kind in spec.columns.values())
+
+
+def _uses_text_preset(spec: DataSpec) -> bool:
+    kinds = map(spec.columns.get, spec.features)
+    return _has_tuned(spec) or all(isinstance(kind, PretrainedKind | SparseVector) for kind in kinds)
+
+
+def _complete(chosen: Choices, rows: int, lr: float) -> Choices:
+    """Fill in Adam with cosine decay, and a batch size and number of epochs that suit `rows` training rows."""
+    training = chosen.training
+    if isinstance(training.batch_size, DefaultInt):
+        training = replace(training, batch_size=min(max(rows // MIN_STEPS_PER_EPOCH, MIN_BATCH), MAX_BATCH))
+    if isinstance(training.epochs, DefaultInt):
+        epochs = round(UPDATES * training.batch_size / rows)
+        training = replace(training, epochs=min(max(epochs, MIN_EPOCHS), MAX_EPOCHS))
+    optimizer = chosen.optimizer or Adam(lr, rates={"*_bag/E": BAG_LR / lr})
+    return chosen._replace(optimizer=optimizer, schedule=chosen.schedule or Cosine(), training=training)
+
+
+def _build_shallow(in_shape: Shape, outputs: int, hidden: int = 0) -> nn.Layer:
+    """Build a linear model of the column embeddings, or with `hidden` units a one-layer perceptron."""
+    assert isinstance(in_shape, Inputs)
+    dropout = nn.Dropout(FROZEN_DROPOUT)
+    body = [dropout, nn.Dense(hidden), nn.ReLU(), dropout] if hidden else []
+    return nn.Sequential([nn.TableEmbedding(in_shape.parts), *body, nn.Dense(outputs)])
+
+
+def _list_column_layers(info: DataInfo) -> dict[str, nn.Layer]:
+    """Return the input layer of each column that `TableEmbedding` cannot read."""
+    parts = info.shape.parts if isinstance(info.shape, Inputs) else ()
+    bags = {part.name: nn.EmbeddingBag(part.size, part.dim or BAG_DIM, BAG_DROPOUT) for part in parts if part.sparse}
+    tuned = (feature for feature in list_encoder_features(info) if feature.kind.is_tuned)
+    return {**bags, **{f.column.name: f.kind.get_encoder().layer(f.kind.tune) for f in tuned}}
+
+
+def _build_branches(table: nn.TableEmbedding, layers: dict[str, nn.Layer]) -> Iterator[tuple[Input, nn.Node]]:
+    """Yield a graph input and its node for each column in `layers`, and for each run of other columns."""
+    for i, (has_layer, group) in enumerate(groupby(table.inputs, lambda part: part.name in layers)):
+        parts = tuple(group)
+        if has_layer:
+            for part in parts:
+                name = f"{part_key(part)}_{'bag' if part.sparse else 'encoder'}"
+                yield part, nn.Node(name, part.name, layers[part.name])
+        else:
+            run = Input(parts[0].name, tuple(Inputs(parts)))
+            yield run, nn.Node(f"table_embedding_{i}", run.name, replace(table, inputs=parts))

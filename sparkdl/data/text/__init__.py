@@ -1,0 +1,1 @@
+"""Free text, images and sparse vectors as tabular columns whose values vary in length."""

@@ -1,0 +1,53 @@
+"""Detection of free text and wide sparse vectors from a sample of rows."""
+
+from __future__ import annotations
+
+import re
+import statistics
+from collections.abc import Sequence
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from sparkdl.data.io.arrow import is_text, is_vector, plain
+from sparkdl.data.io.normalize import normalize_layout, trim_and_mask
+from sparkdl.data.tabular.column_types import Kind, SparseVector, Text
+
+__all__ = ["MIN_SPARSE_SIZE", "SAMPLE_ROWS", "detect_kind", "is_detectable"]
+
+SAMPLE_ROWS = 1000
+MIN_VALUES = 20
+MAX_CHARS = 200  # of each value that are examined
+MIN_SPARSE_SIZE = 1 << 14  # narrower vectors are affordable as dense arrays
+# Pairs of (mean words per value, share of distinct values). Short strings that repeat are names of categories.
+TEXT_THRESHOLDS = ((4, 0.8), (8, 0.3))
+# Stand-ins for a word in scripts without spaces: 2 Chinese or Japanese characters, or 4 of Thai, Lao, Tibetan, Burmese
+# or Khmer.
+UNSPACED_WORD = re.compile("[\u3040-\u30ff\u3400-\u9fff]{2}|[\u0e00-\u109f\u1780-\u17ff]{4}")
+
+
+def is_detectable(dtype: pa.DataType) -> bool:
+    """Return whether the kind of a column of this type depends on its values."""
+    return is_text(plain(dtype)) or is_vector(plain(dtype))
+
+
+def detect_kind(sample: pa.ChunkedArray, missing: Sequence[str] = ("",)) -> Kind | None:
+    """Return `Text` for free text, `SparseVector` for wide sparse vectors, and None for any other column."""
+    if not len(sample) or not is_detectable(sample.type):
+        return None
+    values = pa.concat_arrays([normalize_layout(chunk) for chunk in sample.chunks])
+    if is_vector(values.type):
+        size = pc.max(values.flatten()[1]).as_py() or 0  # dense vectors store no size
+        return SparseVector(size) if size >= MIN_SPARSE_SIZE else None
+    texts = trim_and_mask(values, missing).drop_null().to_pylist()
+    distinct = set(texts)
+    if len(distinct) < MIN_VALUES:
+        return None
+    words, share = statistics.fmean(map(_count_words, distinct)), len(distinct) / len(texts)
+    return (
+        Text() if any(words >= min_words and share >= min_share for min_words, min_share in TEXT_THRESHOLDS) else None
+    )
+
+
+def _count_words(text: str) -> int:
+    return sum(word[0].isalpha() for word in UNSPACED_WORD.sub(" w ", text[:MAX_CHARS]).split())

@@ -1,0 +1,112 @@
+"""Loading, storing and restoring the pretrained encoders of text and image columns, on the driver."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from sparkdl._typing import Array
+from sparkdl.data.info import DataInfo
+from sparkdl.data.spec import DataSpec
+from sparkdl.data.tabular.column_types import Image, Kind, PretrainedKind, Text
+from sparkdl.data.tabular.encoder import TableEncoder
+from sparkdl.data.text.features import EncoderFeature
+from sparkdl.errors import ConfigError
+
+if TYPE_CHECKING:
+    from sparkdl.pretrained import Encoder
+
+__all__ = ["drop_tuned_weights", "list_encoder_features", "load_encoders", "pack_encoders", "restore_encoders"]
+
+
+def list_encoder_features(info: DataInfo) -> list[EncoderFeature]:
+    """Return the features that use a pretrained encoder, in input order."""
+    features = info.preprocess.features if isinstance(info.preprocess, TableEncoder) else ()
+    return [feature for feature in features if isinstance(feature, EncoderFeature)]
+
+
+def load_encoders(spec: DataSpec) -> DataSpec:
+    """Return a spec whose column kinds hold the encoders that they name. Raise ConfigError if one cannot be loaded."""
+    loaded: dict[Kind, Kind] = {}  # columns with equal kinds share one encoder
+    for name, kind in spec.columns.items():
+        if isinstance(kind, PretrainedKind) and kind.encoder and not kind.is_loaded and kind not in loaded:
+            loaded[kind] = kind.with_encoder(_load(name, kind, kind.revision))
+    return replace(spec, columns={name: loaded.get(k, k) for name, k in spec.columns.items()}) if loaded else spec
+
+
+def pack_encoders(info: DataInfo) -> dict[str, Array]:
+    """Return the tensors that make a saved model self-contained. Each name starts with the encoder's number."""
+    return {
+        f"{number}/{name}": tensor
+        for number, encoder in enumerate(drop_tuned_weights(info).encoders.values())
+        for name, tensor in encoder.to_tensors().items()
+    }
+
+
+def restore_encoders(info: DataInfo, tensors: Mapping[str, Array] | None) -> DataInfo:
+    """Attach the encoders to a description that was read from JSON.
+
+    Args:
+        info: The stored description.
+        tensors: Output of `pack_encoders`. None loads the recorded revisions again, since checkpoints omit encoders.
+
+    Raises:
+        ConfigError: If an encoder cannot be loaded, or has changed.
+        ModelFormatError: If the tensors are invalid.
+    """
+    encoders = {}
+    for number, feature in enumerate(list_encoder_features(info)):
+        name = feature.column.name
+        encoder = _load(name, feature.kind, feature.revision) if tensors is None else _unpack(number, tensors)
+        if encoder.revision != feature.revision:
+            raise ConfigError(
+                f"Column {name!r} was trained with revision {feature.revision} of {feature.kind.encoder}, but the "
+                f"encoder now has revision {encoder.revision}. Restore its files, or train from scratch."
+            )
+        encoders[name] = encoder
+    return _attach(info, encoders)
+
+
+def drop_tuned_weights(info: DataInfo) -> DataInfo:
+    """Drop the pretrained weights of the encoders that are trained, since the model's parameters replace them."""
+    tuned = (feature for feature in list_encoder_features(info) if feature.kind.is_tuned)
+    return _attach(info, {feature.column.name: feature.kind.get_encoder().without_weights() for feature in tuned})
+
+
+def _load(column: str, kind: PretrainedKind, revision: str) -> Encoder:
+    from sparkdl import pretrained
+
+    encoder = pretrained.load(
+        kind.encoder,
+        revision=revision or None,
+        max_length=kind.max_length or None if isinstance(kind, Text) else None,
+        image_size=kind.size or None if isinstance(kind, Image) else None,
+    )
+    if encoder.modality != (expected := type(kind).__name__.lower()):
+        raise ConfigError(
+            f'Column {column!r} has the kind "{expected}", but {kind.encoder} encodes {encoder.modality} data. Choose '
+            "another encoder."
+        )
+    encoder.layer(kind.tune)  # rejects an unsupported way of tuning before the data is read
+    return encoder
+
+
+def _unpack(number: int, tensors: Mapping[str, Array]) -> Encoder:
+    from sparkdl.pretrained import Encoder
+
+    prefix = f"{number}/"
+    return Encoder.from_tensors({k.removeprefix(prefix): t for k, t in tensors.items() if k.startswith(prefix)})
+
+
+def _attach(info: DataInfo, encoders: Mapping[str, Encoder]) -> DataInfo:
+    """Return `info` with the given encoders, by column name, in both its spec and its preprocessing."""
+    if not encoders or not isinstance(info.preprocess, TableEncoder):
+        return info
+    features, kinds = list(info.preprocess.features), dict(info.spec.columns)
+    for i, feature in enumerate(features):
+        if isinstance(feature, EncoderFeature) and (name := feature.column.name) in encoders:
+            kinds[name] = feature.kind.with_encoder(encoders[name])
+            features[i] = replace(feature, column=replace(feature.column, kind=kinds[name]))
+    preprocess = replace(info.preprocess, features=tuple(features))
+    return replace(info, spec=replace(info.spec, columns=kinds), preprocess=preprocess)

@@ -1,0 +1,87 @@
+"""Hashed word and character n-grams for text in any script, after fastText (Joulin et al. 2016, arXiv:1607.01759).
+
+Saved models depend on the tokens, hashes and weights that this module computes.
+"""
+
+from __future__ import annotations
+
+import unicodedata
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.data.shards.hashing import GOLDEN, mix64
+from sparkdl.inputs import Bags
+
+__all__ = ["hash_ngrams", "split_words"]
+
+SHORTEST, LONGEST = 3, 5  # lengths of character n-grams
+WORD_NORM = 0.7  # Euclidean norm of a text's word n-grams; that of its character n-grams is 1
+SPACE = ord(" ")
+
+
+class _Spacing(dict[int, str]):
+    """A `str.translate` table that puts spaces around the characters that are tokens by themselves."""
+
+    def __missing__(self, code: int) -> str:
+        char = chr(code)
+        category = unicodedata.category(char)
+        is_ideograph = category == "Lo" and unicodedata.east_asian_width(char) == "W"
+        if category in ("Cc", "Cf"):  # control and formatting characters, such as the soft hyphen
+            self[code] = " " if char.isspace() or char == "\u200b" else ""
+        else:
+            self[code] = char if category[0] in "LMN" and not is_ideograph else f" {char} "
+        return self[code]
+
+
+_SPACING = _Spacing()
+
+
+def split_words(text: str) -> list[str]:
+    """Split text into lowercase words. Punctuation, emoji and Chinese, Japanese and Korean characters stand alone."""
+    return unicodedata.normalize("NFKC", text).casefold().translate(_SPACING).split()
+
+
+def hash_ngrams(texts: Sequence[str], buckets: int) -> Bags:
+    """Convert texts, whose words are separated by single spaces, to sparse vectors of length `buckets`.
+
+    The features are words, pairs of adjacent words, and 3 to 5 characters within a word, including the spaces around
+    it. Each counts once per text.
+    """
+    padded = [f" {text} " for text in texts]
+    chars = np.frombuffer("".join(padded).encode("utf-32-le"), "<u4").astype(np.uint64)
+    rows = np.repeat(np.arange(len(texts)), np.fromiter(map(len, padded), np.intp))
+    # A key is (row, word or character n-gram, bucket), so one sort groups the rows and reveals repeated n-grams.
+    keys = np.concatenate(
+        [
+            (2 * rows[starts] + family) << 32 | (mix64(hashes) % np.uint64(buckets)).view(np.int64)
+            for family, ngrams in enumerate((_hash_words(chars, rows), _hash_characters(chars)))
+            for starts, hashes in ngrams
+        ]
+    )
+    keys.sort()
+    keys = keys[np.diff(keys, prepend=-1) != 0]
+    counts = np.bincount(keys >> 32, minlength=2 * len(texts))
+    weights = np.tile([WORD_NORM, 1.0], len(texts)) / np.sqrt(np.maximum(counts, 1))
+    return Bags(np.append(0, counts.cumsum()[1::2]), keys & 0xFFFFFFFF, np.repeat(weights, counts))
+
+
+def _hash_words(chars: Array, rows: Array) -> Iterator[tuple[Array, Array]]:
+    """Yield the start positions and hashes of all words, and then those of all word pairs."""
+    in_word, positions = chars != SPACE, np.arange(len(chars), dtype=np.uint64)
+    starts = np.flatnonzero(in_word[1:] & ~in_word[:-1]) + 1
+    position_in_word = positions - np.maximum.accumulate(positions * ~in_word)
+    words = np.add.reduceat(mix64(position_in_word * GOLDEN + chars) * in_word, starts)
+    yield starts, words.copy()
+    same_row = rows[starts[:-1]] == rows[starts[1:]]
+    yield starts[:-1][same_row], (words[:-1] * GOLDEN + words[1:])[same_row]
+
+
+def _hash_characters(chars: Array) -> Iterator[tuple[Array, Array]]:
+    """For each length, yield the start positions and hashes of the character n-grams without an inner space."""
+    hashes, in_word = chars[:-1] * GOLDEN + chars[1:], chars != SPACE
+    valid = np.ones(len(hashes), bool)
+    for length in range(SHORTEST, LONGEST + 1):
+        hashes, valid = hashes[:-1] * GOLDEN + chars[length - 1 :], valid[:-1] & in_word[length - 2 : -1]
+        yield np.flatnonzero(valid), hashes[valid]

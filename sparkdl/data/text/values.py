@@ -1,0 +1,159 @@
+"""Packing of variable-length values: a header in the row's fixed-size record, and a payload of bytes beside it.
+
+A payload holds normalized words, token IDs, pixels, the entries of a sparse vector, or the output of a frozen encoder.
+The header holds a hash of the input, the payload's size (0 if the value is missing) and whether it was truncated. Row
+hashes cover only the record, so an encoder's rounding errors never move a row to another shard or split.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from hashlib import blake2b
+from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from sparkdl._typing import Array
+from sparkdl.data.io.columns import nulls, numbers
+from sparkdl.data.io.normalize import normalize_layout, trim_and_mask
+from sparkdl.data.stats.invalid_rows import Findings
+from sparkdl.data.tabular.column_types import Image, SparseVector, Text
+from sparkdl.data.tabular.columns import TableColumn
+from sparkdl.data.text.ngrams import split_words
+from sparkdl.data.vision.decode import unpack_image
+from sparkdl.errors import DataError
+from sparkdl.inputs import Bags
+
+__all__ = ["SIZE", "TRUNCATED", "max_batch_rows", "pack_payloads", "split_payloads"]
+
+HASH, SIZE, TRUNCATED = range(3)  # positions in a header
+MAX_WORDS = 1000  # default max_length for n-grams
+CHARS_PER_TOKEN = 64  # text is cut to this many characters per allowed token before it is tokenized
+TEXT_ROWS, IMAGE_ROWS = 2048, 64  # rows that are processed at once
+
+
+class _Values(NamedTuple):
+    """One column's payloads, the exactly reproducible bytes that identify them, and a mask of the truncated rows."""
+
+    payloads: Sequence[bytes]
+    identities: Sequence[bytes]
+    truncated: Array | bool = False
+
+
+def max_batch_rows(columns: Sequence[TableColumn]) -> int | None:
+    """Return how many rows to pack or encode at once, or None if no column varies in length."""
+    return min((IMAGE_ROWS if isinstance(c.kind, Image) else TEXT_ROWS for c in columns if c.is_variable), default=None)
+
+
+def pack_payloads(
+    columns: Sequence[TableColumn], batch: pa.RecordBatch, missing: Sequence[str], problems: Findings, records: Array
+) -> Array | None:
+    """Write the headers into `records` (N,), and return each row's concatenated payloads as an object array (N,).
+
+    Return None if no column varies in length. Invalid rows are added to `problems`.
+    """
+    payloads = []
+    for i, column in enumerate(columns):
+        if not column.is_variable:
+            continue
+        values = _read_column(column, normalize_layout(batch.column(column.name)), missing, problems)
+        digests = b"".join(blake2b(identity, digest_size=8).digest() for identity in values.identities)
+        headers = records[f"f{i}"]
+        headers[:, HASH], headers[:, TRUNCATED] = np.frombuffer(digests, "<u8"), values.truncated
+        headers[:, SIZE] = list(map(len, values.payloads))
+        payloads.append(values.payloads)
+    return np.array(list(map(b"".join, zip(*payloads, strict=True))), object) if payloads else None
+
+
+def split_payloads(columns: Sequence[TableColumn], records: Array, payloads: Array) -> dict[int, Array]:
+    """Split the result of `pack_payloads` into an object array (N,) of bytes per column index."""
+    by_column, starts = {}, np.zeros(len(records), np.uint64)
+    for i, column in enumerate(columns):
+        if column.is_variable:
+            stops = starts + records[f"f{i}"][:, SIZE]
+            rows = zip(payloads, starts.tolist(), stops.tolist(), strict=True)
+            by_column[i], starts = np.array([row[start:stop] for row, start, stop in rows], object), stops
+    return by_column
+
+
+def _read_column(column: TableColumn, values: pa.Array, missing: Sequence[str], problems: Findings) -> _Values:
+    kind = column.kind
+    if column.source == "nothing" or not len(values):
+        return _Values([b""] * len(values), [b""] * len(values))
+    if isinstance(kind, Image):
+        return _read_images(column.name, kind, values, problems)
+    if isinstance(kind, SparseVector):
+        return _read_vectors(column.name, kind.size, values, problems)
+    assert isinstance(kind, Text)
+    limit = kind.get_encoder().in_shape[0] if kind.encoder else kind.max_length or MAX_WORDS
+    full = trim_and_mask(values, missing).fill_null("")
+    texts = pc.utf8_slice_codeunits(full, 0, CHARS_PER_TOKEN * limit).to_pylist()
+    result = _read_tokens(kind, texts) if kind.encoder else _read_words(texts, limit)
+    was_cut = numbers(pc.utf8_length(full), np.int64) > CHARS_PER_TOKEN * limit
+    return result._replace(truncated=result.truncated | was_cut)
+
+
+def _read_words(texts: Sequence[str], limit: int) -> _Values:
+    payloads, truncated = [], []
+    for words in map(split_words, texts):
+        payloads.append(" ".join(words[:limit]).encode())
+        truncated.append(len(words) > limit)
+    return _Values(payloads, payloads, np.array(truncated))
+
+
+def _read_tokens(kind: Text, texts: Sequence[str]) -> _Values:
+    encoder = kind.get_encoder()
+    assert hasattr(encoder.processor, "tokenize")
+    tokens = encoder.processor.tokenize(texts)
+    ids = [row.tobytes() for row in np.split(tokens.ids.astype(np.int32), np.cumsum(tokens.lengths)[:-1])]
+    if kind.is_tuned:
+        return _Values(ids, ids, tokens.truncated)
+    vectors = encoder.embed(tokens.padded()).astype(np.float32)
+    payloads = [vector.tobytes() if row else b"" for row, vector in zip(ids, vectors, strict=True)]
+    return _Values(payloads, ids, tokens.truncated)
+
+
+def _read_images(name: str, kind: Image, values: pa.Array, problems: Findings) -> _Values:
+    encoder, payloads, identities = kind.get_encoder(), [b""] * len(values), [b""] * len(values)
+    for start in range(0, len(values), IMAGE_ROWS):
+        pixels = {}
+        for row, value in enumerate(values.slice(start, IMAGE_ROWS).to_pylist(), start):
+            if not value:
+                continue
+            try:
+                is_file = isinstance(value, bytes)
+                image: Any = value if is_file else unpack_image(value, 3)
+                pixels[row] = encoder.processor([image])[0]
+                identities[row] = value if is_file else value["data"]
+            except (DataError, TypeError, ValueError) as e:
+                problems.add(name, "not an image", np.array([row]), str(e))
+        if pixels:
+            x = np.stack(list(pixels.values()))
+            for row, result in zip(pixels, x if kind.is_tuned else encoder.embed(x).astype(np.float32), strict=True):
+                payloads[row] = result.tobytes()
+    return _Values(payloads, identities)
+
+
+def _read_vectors(name: str, size: int, values: pa.Array, problems: Findings) -> _Values:
+    """Read the nonzero entries of Spark ML vectors (type, size, indices, values; type 1 is dense), or of arrays."""
+    is_struct = pa.types.is_struct(values.type)
+    elements = values.flatten()[3] if is_struct else values
+    counts = numbers(pc.list_value_length(elements), np.int64)
+    rows, lengths = np.repeat(np.arange(len(values)), counts), counts
+    indices = np.arange(len(rows)) - (counts.cumsum() - counts)[rows]
+    if is_struct:
+        types, sizes, positions, _ = values.flatten()
+        sparse = (numbers(types, np.int8) == 0) & (numbers(pc.list_value_length(positions), np.int64) == counts)
+        lengths = np.where(sparse, numbers(sizes, np.int64), counts)
+        indices[sparse[rows]] = numbers(positions.filter(pa.array(sparse)).flatten(), np.int64)
+    wrong, weights = ~nulls(values) & (lengths != size), numbers(elements.flatten(), np.float32)
+    problems.add(name, "wrong vector size", np.flatnonzero(wrong), f"{lengths[wrong.argmax()]}, expected {size}")
+    outside = ((indices < 0) | (indices >= size)) & ~wrong[rows]
+    problems.add(name, "index outside the vector", np.unique(rows[outside]), f"size {size}")
+    problems.add(name, "NaN or infinite", np.unique(rows[~np.isfinite(weights)]), "an entry is not finite")
+    kept = weights != 0
+    offsets = np.searchsorted(rows[kept], np.arange(len(values) + 1))
+    cells = Bags(offsets, indices[kept], weights[kept]).to_cells().tolist()
+    return _Values(cells, cells)
