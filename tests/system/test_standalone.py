@@ -58,7 +58,7 @@ def test_job_survives_a_killed_and_a_hung_executor(cluster: StandaloneCluster, t
     The Python worker of a suspended executor keeps training, but its task cannot finish until the executor is replaced.
     """
     training = submit(cluster, *overrides(tmp_path / "hit"), "--verbose")
-    training.wait_for(r"epoch +2/")
+    training.wait_for(r"epoch +3/")
     os.kill(cluster.executors()[0], signal.SIGKILL)
     training.wait_for(r"(?s)restart 1 of 3.*\nepoch +\d+/")
     suspended = cluster.executors()[0]
