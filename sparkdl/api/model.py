@@ -19,6 +19,7 @@ from sparkdl.api.inference.scoring import Outputs, Scorer
 from sparkdl.api.sources import is_spark_frame
 from sparkdl.data import DataInfo, Preprocess, TableEncoder
 from sparkdl.data.tabular.columns import record_type
+from sparkdl.data.text.encoders import pack_encoders, restore_encoders
 from sparkdl.errors import DataError, InvalidValueError, ModelFormatError
 from sparkdl.fields import check_choice
 from sparkdl.nn import Layer, Loss, Model, summary
@@ -328,7 +329,8 @@ class TrainedModel:
 
     @property
     def _state(self) -> ModelState:
-        return ModelState(self.model, self.params, self.data.to_json(), self.metrics, self.history)
+        data, encoders = self.data.to_json(), pack_encoders(self.data)
+        return ModelState(self.model, self.params, data, self.metrics, self.history, encoders=encoders)
 
     def save_onnx(
         self, path: str | os.PathLike[str], *, input_dtype: Literal["auto", "float32", "float64"] = "auto"
@@ -391,7 +393,7 @@ def load(
     """
     path = locate(os.fspath(path))
     state = load_model(files_at(path), path, layers, losses)
-    info, model = described(state.data, path), state.model
+    info, model = restore_encoders(described(state.data, path), state.encoders), state.model
     classes = None if info.labels is None else len(info.labels.classes)
     try:
         model.loss.check(model.out_shape, classes, None if classes else info.target_shape)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import reprlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
@@ -12,7 +13,7 @@ import numpy as np
 from sparkdl.codec import Schema
 from sparkdl.data.tabular.column_types import Kind, Number, kind_of_column
 from sparkdl.errors import ConfigError
-from sparkdl.fields import DefaultFloat
+from sparkdl.fields import DefaultFloat, DefaultInt
 from sparkdl.limits import MAX_SAMPLE_VALUES, check_limit
 
 __all__ = ["DataSpec"]
@@ -32,7 +33,9 @@ class DataSpec:
 
     Args:
         features: One column of arrays, vectors, bytes or images, or several tabular columns.
-        label: Target column. Required for training and evaluation.
+        label: Target column, or several numeric or boolean columns. Required for training and evaluation.
+        tags: The tags to predict if the label column holds lists of tags. Other tags are ignored. By default, `fit`
+            collects all tags from lists of strings.
         task: "classification" (the default) or "regression". It selects the default loss.
         columns: Kind of individual features, such as "category" or `Category(hash=1000)`. By default a column's type
             decides.
@@ -65,6 +68,13 @@ class DataSpec:
         target_mean: Known mean of each target, instead of the training mean.
         target_std: Known standard deviation of each target. Required with `target_mean`.
         unlabelled: Label value that marks rows to ignore.
+        min_category_count: In categorical columns with over 100 distinct values, values with fewer training rows are
+            treated as unseen. A column's own `min_count` or `size` takes precedence. The "tabular" preset uses 10.
+        category_dropout: Trains the embedding for unseen categories by hiding known ones at random. For a value a, a
+            column with n rows per category is hidden in a / (a + n) of the rows, within 1 % to 50 %. 0 disables it. The
+            "tabular" preset uses 10.
+        defaults_version: 1 selects the column inference and "tabular" preset of sparkdl 0.1.0. Resuming and fine-tuning
+            use the version of the stored model.
 
     Raises:
         ConfigError: If an argument is invalid or two arguments conflict.
@@ -76,7 +86,8 @@ class DataSpec:
     """
 
     features: tuple[str, ...]
-    label: str | None = None
+    label: str | tuple[str, ...] | None = None
+    tags: tuple[int | str, ...] = field(default=(), kw_only=True)
     columns: Mapping[str, Kind] = field(default_factory=dict, hash=False, kw_only=True)
     numbers: Number | None = field(default=None, kw_only=True)
     entries: Mapping[str, tuple[str, ...]] = field(default_factory=dict, hash=False, kw_only=True)
@@ -101,10 +112,14 @@ class DataSpec:
     target_mean: tuple[float, ...] | None = field(default=None, kw_only=True)
     target_std: tuple[float, ...] | None = field(default=None, kw_only=True)
     unlabelled: int | None = field(default=None, kw_only=True)
+    min_category_count: int = field(default=DefaultInt(1), kw_only=True)
+    category_dropout: float = field(default=DefaultFloat(0.0), kw_only=True)
+    defaults_version: int = field(default=2, kw_only=True)
     task: Literal["classification", "regression"] | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         self._coerce_arguments()
+        self._coerce_targets()
         for name, value, allowed in (
             ("task", self.task, (None, *TARGETS)),
             ("target", self.target, ("classes", "values")),
@@ -112,6 +127,7 @@ class DataSpec:
             ("resize", self.resize, ("none", "stretch", "crop")),
             ("channels", self.channels, (None, 1, 3, 4)),
             ("handle_invalid", self.handle_invalid, ("error", "skip", "keep")),
+            ("defaults_version", self.defaults_version, (1, 2)),
             ("dtype", self.dtype, ("float32", "float64")),
         ):
             if value not in allowed:
@@ -139,9 +155,28 @@ class DataSpec:
             )
         object.__setattr__(self, "columns", {name: kind_of_column(name, kind) for name, kind in columns.items()})
         object.__setattr__(self, "numbers", _to_number(self.numbers))
-        for name in ("label", "weight", "valid_column"):
+        for name in ("weight", "valid_column"):
             if not isinstance(value := getattr(self, name), str | None):
                 raise ConfigError(f"data.{name} must be the name of one column; got a {type(value).__name__}.")
+
+    def _coerce_targets(self) -> None:
+        """Validate `label` and `tags`. A list of one label column becomes its name."""
+        label: object = self.label
+        if not isinstance(label, str | None):
+            names = _to_tuple(label)
+            if not names or not _is_string_tuple(names) or len(set(names)) < len(names):
+                raise ConfigError(
+                    f"data.label must be the name of one column, or distinct names; got {reprlib.repr(label)}."
+                )
+            object.__setattr__(self, "label", names if len(names) > 1 else names[0])
+        object.__setattr__(self, "tags", tags := _to_tuple(self.tags))
+        if not tags:
+            return
+        if set(map(type, tags)) not in ({int}, {str}) or len(set(tags)) < len(tags):
+            raise ConfigError(f"data.tags must be distinct, and all strings or all integers; got {reprlib.repr(tags)}.")
+        if len(self.label_columns) > 1:
+            raise ConfigError(f"data.tags needs a single label column that holds lists; got {self.label_name}.")
+        object.__setattr__(self, "standardize_target", False)
 
     def _check_numbers(self) -> None:
         if not self.features:
@@ -151,6 +186,9 @@ class DataSpec:
         check_limit("The product of data.shape", math.prod(self.shape or ()), MAX_SAMPLE_VALUES)
         if not 0.0 <= self.valid_fraction < 1.0:
             raise ConfigError(f"data.valid_fraction must be in [0, 1); got {self.valid_fraction}.")
+        for name, lowest in (("min_category_count", 1), ("category_dropout", 0)):
+            if not lowest <= getattr(self, name) < math.inf:
+                raise ConfigError(f"data.{name} must be finite and at least {lowest}; got {getattr(self, name)}.")
         if not math.isfinite(self.scale) or self.scale == 0.0:
             raise ConfigError(f"data.scale must be finite and nonzero; got {self.scale}. Use 1.0 for no scaling.")
 
@@ -162,10 +200,11 @@ class DataSpec:
             raise ConfigError("data.standardize and data.mean cannot be combined. Remove one of them.")
         if self.valid_fraction and self.valid_column:
             raise ConfigError("data.valid_fraction and data.valid_column cannot be combined. Remove one of them.")
-        if self.label in self.features:
-            raise ConfigError(f"column {self.label!r} is both a feature and the label. Remove it from data.features.")
+        for name in self.label_columns:
+            if name in self.features:
+                raise ConfigError(f"column {name!r} is both a feature and the label. Remove it from data.features.")
         for name in self.text:
-            if name not in (self.label, *self.key, *self.features):
+            if name not in (*self.label_columns, *self.key, *self.features):
                 raise ConfigError(f"data.text names {name!r}, which is not a feature, label or key.")
         for name in self.columns:
             if name not in self.features:
@@ -185,9 +224,19 @@ class DataSpec:
             )
 
     @property
+    def label_columns(self) -> tuple[str, ...]:
+        """Names of the label columns. Empty if there is no label."""
+        return (self.label,) if isinstance(self.label, str) else self.label or ()
+
+    @property
+    def label_name(self) -> str:
+        """The label columns as one string, for titles and messages."""
+        return ", ".join(self.label_columns)
+
+    @property
     def read_columns(self) -> tuple[str, ...]:
         """Names of all source columns that the spec uses, without duplicates."""
-        single = (self.label, self.weight, self.valid_column)
+        single = (*self.label_columns, self.weight, self.valid_column)
         sources = {entry: name for name, entries in self.entries.items() for entry in entries}
         features = (sources.get(name, name) for name in self.features)
         return tuple(dict.fromkeys((*features, *(c for c in single if c is not None), *self.key)))

@@ -307,7 +307,7 @@ def _count_samples(config: Config, data: Any) -> int:
         count = data.count()
     else:
         path = str(data_config.train if data is None else data)
-        count = sum(batch.num_rows for batch in read_path(path, [str(data_config.spec.label)]))
+        count = sum(batch.num_rows for batch in read_path(path, list(data_config.spec.label_columns)))
     return round(int(count) * (1 - data_config.spec.valid_fraction))
 
 

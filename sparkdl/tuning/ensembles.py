@@ -28,6 +28,7 @@ from sparkdl.nn import (
     plain_loss,
 )
 from sparkdl.nn.layer import kind_of
+from sparkdl.nn.losses.regression import ScaledLoss
 from sparkdl.train import History
 
 __all__ = ["ensemble", "have_same_encoding"]
@@ -75,6 +76,8 @@ def ensemble(models: Sequence[TrainedModel]) -> TrainedModel:
 def have_same_encoding(a: DataInfo, b: DataInfo) -> bool:
     """Return whether two datasets have the same features, preprocessing, target shape and classes."""
     same = (a.shape, a.target_shape, a.labels, a.spec.features) == (b.shape, b.target_shape, b.labels, b.spec.features)
+    if a.spec.tags != b.spec.tags or (len(a.spec.label_columns) > 1 and a.spec.label != b.spec.label):
+        return False
     return same and a.preprocess.to_json() == b.preprocess.to_json()
 
 
@@ -85,6 +88,11 @@ def _unwrap_member_loss(loss: Loss) -> Loss:
 
 def _build_rescaling(first: Loss, other: Loss) -> tuple[Layer, ...]:
     """Return the layers that rescale outputs from the target standardization of `other` to that of `first`."""
+    if isinstance(first, ScaledLoss) and first != other:
+        raise ConfigError(
+            f"Ensemble members must have equal loss settings; got {first} and {other}. Train them together, by "
+            "fit_ensemble or in one search."
+        )
     (m, s), (mean, std) = (
         (loss.mean, loss.std) if isinstance(loss, Standardized) else ((0.0,), (1.0,)) for loss in (first, other)
     )

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from sparkdl._typing import Array
-from sparkdl.nn import Standardized
+from sparkdl.nn import Quantile, Standardized
 from sparkdl.nn.codec import decode_loss, encode
 from tests.catalogue import LOSSES, LossCase
 
@@ -80,7 +80,7 @@ def test_float32_stays_float32_and_sums_are_float64(case: LossCase, weighted: bo
     exact = case.loss(z, y, w if weighted else None)
     np.testing.assert_allclose(loss, exact[0], rtol=1e-5)
     np.testing.assert_allclose(dz, exact[2], rtol=1e-4, atol=1e-6)
-    exact = isinstance(case.loss, Standardized) or isinstance(getattr(case.loss, "loss", None), Standardized)
+    exact = isinstance(case.loss, Standardized | Quantile) or isinstance(getattr(case.loss, "loss", None), Standardized)
     assert case.loss.link(z.astype(np.float32)).dtype == (np.float64 if exact else np.float32)
 
 

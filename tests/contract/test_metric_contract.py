@@ -125,7 +125,7 @@ def test_perfect_and_wrong_predictions_score_differently(case: MetricCase) -> No
         good = y.reshape(z.shape) * 40.0 - (20.0 if case.loss.from_logits else 39.0 * y.reshape(z.shape))
     best, worst = (figures(case, sums(case, s * good, y, w))[case.metric.name] for s in (1, -1))
     assert best != worst
-    ideal = {"log_loss": 0.0, "mse": 0.0, "mae": 0.0}.get(case.metric.name, 1.0)
+    ideal = 0.0 if case.metric.name in ("log_loss", "mse", "mae", "rmse", "pinball", "deviance") else 1.0
     if case.metric.name != "confusion_matrix":
         assert best == pytest.approx(ideal, abs=1e-4)
 

@@ -28,7 +28,7 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.storage.filesystems import arrow_filesystem
 
-__all__ = ["FileTable", "conform_batch", "existing", "open_files", "parquet_batches", "read_path"]
+__all__ = ["FileTable", "conform_batch", "existing", "find_format", "open_files", "parquet_batches", "read_path"]
 
 log = logging.getLogger(__name__)
 
@@ -148,6 +148,12 @@ def open_files(
     if file_format == "parquet":
         return _open_parquet(files, columns, partitions)
     return _open_text(files, reader, partitions, redact(os.fspath(source)))
+
+
+def find_format(path: str | os.PathLike[str]) -> str:
+    """Return the format in which `open_files` would read a path, without opening any file."""
+    declared = path.format if isinstance(path, DataFiles) else None
+    return detect_format([file.path for file in _list_files(os.fspath(path))], declared) or "parquet"
 
 
 def _check_supported(reader: TextReader, options: Mapping[str, object]) -> None:

@@ -98,7 +98,7 @@ class TextReader:
         self._timestamps = set() if encoder is None else {c.name for c in encoder.columns if c.source == "time"}
         self.inference = TypeInference(self.options, roles)
         if spec is not None:
-            self.inference = TypeInference(self.options, roles, "unused", spec.label, spec.missing)
+            self.inference = TypeInference(self.options, roles, "unused", spec.label_name or None, spec.missing)
 
     def scan(self, split: Split, layout: Layout | None) -> ScanResult:
         """Validate a split and profile its columns. Without a `layout`, the split must start the file."""

@@ -98,7 +98,7 @@ def accumulate_scores(
     return totals, compute_metric
 
 
-def check_comparable(model: TrainedModel, label: str | None, metric: Metric | None) -> None:
+def check_comparable(model: TrainedModel, label: str | tuple[str, ...] | None, metric: Metric | None) -> None:
     """Raise ConfigError if a model trained on `label` could not be compared with `model` by `metric`."""
     if model.data.spec.label != label:
         raise ConfigError(
@@ -124,6 +124,8 @@ class _Evaluator:
         primary = models[0].data.spec
         if others := {m.data.spec.label for m in models} - {primary.label}:
             raise ConfigError(f"models that predict {primary.label!r} and {others.pop()!r} cannot be compared.")
+        if any(m.data.spec.tags != primary.tags for m in models):
+            raise ConfigError("models with different tags cannot be compared. Set data.tags, or a new registry.name.")
         shared_columns = {name: getattr(primary, name) for name in ("label", "weight", "key", "text", "target")}
         specs = tuple(replace(m.data.evaluation_spec, **shared_columns) for m in models)
         classes = tuple(dict.fromkeys(label for m in models for label in m.classes))

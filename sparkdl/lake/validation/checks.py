@@ -88,14 +88,18 @@ class CheckReport:
 
 
 def check_rows(
-    seen: DataProfile, fresh: Sequence[str], label: str | None, config: ChecksConfig, before: Mapping[str, Any] | None
+    seen: DataProfile,
+    fresh: Sequence[str],
+    label: str | tuple[str, ...] | None,
+    config: ChecksConfig,
+    before: Mapping[str, Any] | None,
 ) -> CheckReport:
     """Compare a profile of new rows with the configured limits.
 
     Args:
         seen: Profile of the new rows.
         fresh: Partitions that are expected to have rows.
-        label: Label column, which has its own drift limits.
+        label: Label column or columns, which have their own drift limits.
         config: The limits.
         before: Stored statistics of the parent version, or None.
     """
@@ -107,8 +111,9 @@ def check_rows(
     measurements = [*_measure_row_counts(rows, seen.copies, old.partitions, config)]
     for name, d in now.items():
         measurements += _measure_column(name, seen, d, old.columns.get(name), config)
+    labels = label if isinstance(label, tuple) else (label,)
     drift_checks = {
-        name: _measure_drift(name, v, old.drift.get(name, ()), config, name == label) for name, v in drift.items()
+        name: _measure_drift(name, v, old.drift.get(name, ()), config, name in labels) for name, v in drift.items()
     }
     measurements += drift_checks.values()
     stops = [check.text for check in measurements if check.exceeds("stop")]

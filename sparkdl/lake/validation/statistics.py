@@ -194,11 +194,11 @@ def group_columns(df: DataFrame, spec: DataSpec, target: str) -> ColumnGroups:
     """Decide how to profile each feature and the label. `target` is the loss's: "classes" or "values"."""
     types = dict(df.dtypes)
     groups: dict[str, list[str]] = {"numbers": [], "categories": [], "others": []}
-    for name in dict.fromkeys((*spec.features, *((spec.label,) if spec.label else ()))):
+    for name in dict.fromkeys((*spec.features, *spec.label_columns)):
         kind, declared = types[name].partition("(")[0], spec.columns.get(name)
         scalar = kind in ("tinyint", "smallint", "int", "bigint", "float", "double", "decimal", "boolean", "string")
         categorical = type(declared) is Category or (declared is None and kind in ("string", "boolean"))
-        if name == spec.label:
+        if name in spec.label_columns:
             categorical = target == "classes" or kind in ("string", "boolean")
         groups["others" if not scalar else "categories" if categorical else "numbers"].append(name)
     return ColumnGroups(*(tuple(names) for names in groups.values()))

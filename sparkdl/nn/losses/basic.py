@@ -228,7 +228,7 @@ class BinaryCrossEntropy(ElementwiseLoss):
         if bad.size:
             raise InvalidValueError(
                 f"BinaryCrossEntropy takes targets in [0, 1]; got {y.flat[bad[0]]} ({bad.size} invalid in the batch). "
-                f"For more than two classes use SoftmaxCrossEntropy."
+                'For more than two classes use SoftmaxCrossEntropy, and for regression a loss such as "mse".'
             )
         return np.maximum(z, 0) - z * y + np.log1p(np.exp(-np.abs(z))), sigmoid(z) - y
 

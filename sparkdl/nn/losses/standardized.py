@@ -21,8 +21,9 @@ from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.shape import Flatten, Permute, Reshape
 from sparkdl.nn.losses.basic import ElementwiseLoss, Loss, weighted_sums
+from sparkdl.nn.losses.regression import Quantile, ScaledLoss
 
-__all__ = ["Standardized", "gives_any_value", "plain_loss", "standardized"]
+__all__ = ["Standardized", "can_standardize", "count_outputs", "gives_any_value", "plain_loss", "standardized"]
 
 
 @dataclass(frozen=True)
@@ -101,10 +102,21 @@ class Standardized(Loss):
 
 
 def standardized(loss: Loss, mean: Sequence[float], std: Sequence[float]) -> Loss:
-    """Wrap a loss in `Standardized`. For a `MemberMean`, wrap its inner loss."""
+    """Adapt a loss to the scale of its targets, usually by wrapping it in `Standardized`."""
     if isinstance(loss, MemberMean):
         return replace(loss, loss=standardized(loss.loss, mean, std))
-    return Standardized(loss, mean, std)
+    return loss.rescale(mean, std) if isinstance(loss, ScaledLoss) else Standardized(loss, mean, std)
+
+
+def can_standardize(loss: Loss) -> bool:
+    """Return whether `standardized` supports a loss."""
+    return loss.of_errors or isinstance(plain_loss(loss), ScaledLoss)
+
+
+def count_outputs(loss: Loss, target_shape: Shape) -> int:
+    """Return the number of network outputs that a loss needs for real-valued targets of this shape."""
+    inner = plain_loss(loss)
+    return len(inner.levels) if isinstance(inner, Quantile) else math.prod(target_shape)
 
 
 def plain_loss(loss: Loss) -> Loss:

@@ -18,7 +18,7 @@ __all__ = ["BestTracker", "Monitor", "MonitorMode", "direction"]
 MonitorMode = Literal["auto", "min", "max"]
 
 HIGHER_IS_BETTER = ("accuracy", "auc", "f1", "precision", "r2", "recall", "top_")
-LOWER_IS_BETTER = ("log_loss", "loss", "mae", "mse")
+LOWER_IS_BETTER = ("deviance", "log_loss", "loss", "mae", "mse", "pinball", "rmse")
 
 
 def direction(monitor: str, mode: MonitorMode = "auto") -> int:

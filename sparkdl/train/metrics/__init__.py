@@ -10,10 +10,26 @@ from sparkdl.train.metrics.classification import (
     LogLoss,
     Precision,
     Recall,
+    RecallAtK,
     TopKAccuracy,
 )
-from sparkdl.train.metrics.metric_set import METRICS, MetricSet, decode_metric, default_metrics, encode_metric
-from sparkdl.train.metrics.regression import R2, MeanAbsoluteError, MeanSquaredError
+from sparkdl.train.metrics.metric_set import (
+    METRICS,
+    MetricSet,
+    decode_metric,
+    default_metrics,
+    encode_metric,
+    loss_metric,
+)
+from sparkdl.train.metrics.regression import (
+    R2,
+    Coverage,
+    Deviance,
+    MeanAbsoluteError,
+    MeanSquaredError,
+    Pinball,
+    RootMeanSquaredError,
+)
 
 __all__ = [
     "AUC",
@@ -23,15 +39,21 @@ __all__ = [
     "Accuracy",
     "AverageKind",
     "ConfusionMatrix",
+    "Coverage",
+    "Deviance",
     "LogLoss",
     "MeanAbsoluteError",
     "MeanSquaredError",
     "Metric",
     "MetricSet",
+    "Pinball",
     "Precision",
     "Recall",
+    "RecallAtK",
+    "RootMeanSquaredError",
     "TopKAccuracy",
     "decode_metric",
     "default_metrics",
     "encode_metric",
+    "loss_metric",
 ]

@@ -23,6 +23,7 @@ __all__ = [
     "Precision",
     "RankMetric",
     "Recall",
+    "RecallAtK",
     "TopKAccuracy",
 ]
 
@@ -128,6 +129,47 @@ class TopKAccuracy(RankMetric):
 
     def update_ranks(self, acc: Array, ranks: Array, w: Array) -> None:
         acc += w @ (ranks < self.k), w.sum()
+
+    def result(self, acc: Array) -> float:
+        return ratio(acc[0], acc[1])
+
+
+@dataclass(frozen=True)
+class RecallAtK(RankMetric):
+    """Fraction of a row's true labels that are among its k most probable, averaged over rows that have a label.
+
+    With one class per row, this equals `TopKAccuracy`.
+
+    Args:
+        k: Number of labels retrieved per row. Ties go to the lowest index.
+    """
+
+    target = "classes"
+
+    k: int = 5
+
+    def __post_init__(self) -> None:
+        if self.k < 1:
+            raise InvalidValueError(f"RecallAtK needs an integer k >= 1; got {self.k}.")
+
+    @property
+    def name(self) -> str:
+        return f"recall_at_{self.k}"
+
+    def size(self, out_shape: Shape) -> int:
+        _count_classes(self, out_shape)
+        return 2
+
+    def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
+        if y.ndim == 1:
+            TopKAccuracy(self.k).update(acc, z, pred, (y > 0.5 if pred.shape[1] == 1 else y).astype(np.int64), w)
+            return
+        relevant, top = y > 0.5, np.argsort(-pred, axis=1, kind="stable")[:, : self.k]
+        hits, counts = np.take_along_axis(relevant & ~np.isnan(pred), top, axis=1).sum(axis=1), relevant.sum(axis=1)
+        acc += w @ (hits / np.maximum(counts, 1)), w @ (counts > 0)
+
+    def update_ranks(self, acc: Array, ranks: Array, w: Array) -> None:
+        TopKAccuracy(self.k).update_ranks(acc, ranks, w)
 
     def result(self, acc: Array) -> float:
         return ratio(acc[0], acc[1])

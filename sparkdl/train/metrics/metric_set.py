@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
@@ -14,7 +14,8 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.codec import Named, Schema
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn import Loss, Standardized
+from sparkdl.nn import BinaryCrossEntropy, Loss, Standardized, plain_loss
+from sparkdl.nn.losses.regression import LogLinkLoss, Quantile
 from sparkdl.train.metrics.base import Metric
 from sparkdl.train.metrics.classification import (
     AUC,
@@ -25,25 +26,40 @@ from sparkdl.train.metrics.classification import (
     Precision,
     RankMetric,
     Recall,
+    RecallAtK,
     TopKAccuracy,
 )
-from sparkdl.train.metrics.regression import R2, MeanAbsoluteError, MeanSquaredError
+from sparkdl.train.metrics.regression import (
+    R2,
+    Coverage,
+    Deviance,
+    MeanAbsoluteError,
+    MeanSquaredError,
+    Pinball,
+    RootMeanSquaredError,
+)
 
-__all__ = ["METRICS", "MetricSet", "decode_metric", "default_metrics", "encode_metric"]
+__all__ = ["METRICS", "MetricSet", "decode_metric", "default_metrics", "encode_metric", "loss_metric"]
 
 MAX_UNCENTERED_MEAN = 1e3  # in standard deviations; R2's sums of squares keep 10 digits up to here
 
+POINT_METRICS = (MeanSquaredError, RootMeanSquaredError, MeanAbsoluteError, R2, Deviance)
 METRICS: dict[str, type[Metric]] = {
     "accuracy": Accuracy,
     "auc": AUC,
     "confusion_matrix": ConfusionMatrix,
+    "coverage": Coverage,
+    "deviance": Deviance,
     "f1": F1,
     "log_loss": LogLoss,
     "mae": MeanAbsoluteError,
     "mse": MeanSquaredError,
+    "pinball": Pinball,
     "precision": Precision,
     "r2": R2,
     "recall": Recall,
+    "recall_at_k": RecallAtK,
+    "rmse": RootMeanSquaredError,
     "top_k": TopKAccuracy,
 }
 _FAMILY = Named(METRICS, tag="kind")
@@ -74,11 +90,28 @@ def default_metrics(loss: Loss) -> tuple[Metric, ...]:
 
     Returns:
         Accuracy for classification, MSE and MAE for regression, and no metrics if the loss does not compare predictions
-            with targets.
+            with targets. Quantiles get pinball loss and coverage; Poisson and Tweedie get deviance, RMSE and MAE.
     """
     if not loss.comparable:
         return ()
+    if isinstance(plain_loss(loss), Quantile):
+        return Pinball(), Coverage()
+    if isinstance(plain_loss(loss), LogLinkLoss):
+        return Deviance(), RootMeanSquaredError(), MeanAbsoluteError()
     return (Accuracy(),) if _predicts_probabilities(loss) else (MeanSquaredError(), MeanAbsoluteError())
+
+
+def loss_metric(loss: Loss) -> Metric | None:
+    """Find the metric that applies a loss to the final predictions, after averaging over ensemble members.
+
+    Args:
+        loss: The training loss.
+
+    Returns:
+        The metric for a quantile, Poisson, Tweedie or binary cross-entropy loss, and None for any other loss.
+    """
+    pairs = ((Quantile, Pinball()), (LogLinkLoss, Deviance()), (BinaryCrossEntropy, LogLoss()))
+    return next((metric for kind, metric in pairs if isinstance(plain_loss(loss), kind)), None)
 
 
 @dataclass(frozen=True)
@@ -92,6 +125,7 @@ class MetricSet:
         loss: The model's loss.
         metrics: Metrics with distinct names.
         out_shape: Shape of the network's output for one row.
+        targets: Names of the predicted values. If given, each is also scored alone, as "metric/target".
 
     Raises:
         ValueError: If two metrics share a name, or a metric is incompatible with the loss.
@@ -100,6 +134,7 @@ class MetricSet:
     loss: Loss
     metrics: tuple[Metric, ...]
     out_shape: Shape
+    targets: tuple[str, ...] = field(default=(), kw_only=True)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "metrics", tuple(self.metrics))
@@ -117,12 +152,17 @@ class MetricSet:
                     f"{metric.name} compares {kind}, which {type(_unwrap_loss(self.loss)).__name__} does not predict. "
                     f"Use a metric such as {' or '.join(m.name for m in default_metrics(self.loss))}."
                 )
+            if len(self._quantiles) > 1 and isinstance(metric, POINT_METRICS):
+                raise InvalidValueError(
+                    f"{metric.name} needs one prediction per target; got {len(self._quantiles)} quantiles. Use the "
+                    "metric pinball or coverage."
+                )
             metric.size(self._get_prediction_shape(metric))
 
     @property
     def names(self) -> tuple[str, ...]:
         """The keys of `results`: "loss", then the name of each metric."""
-        return ("loss", *(m.name for m in self.metrics))
+        return ("loss", *(name for name, _, _ in self._entries))
 
     @property
     def size(self) -> int:
@@ -155,16 +195,19 @@ class MetricSet:
         if self.loss.target == "classes":
             y = y.astype(np.int64, copy=False)
         pred = self.loss.link(z.astype(np.float64) if self._needs_float64 else z)
-        for metric, sums in self._split_accumulator(acc):
-            if self._is_multilabel(metric):
-                labels = (y.reshape(-1) > 0.5).astype(np.int64)
-                label_weights = np.repeat(weights, math.prod(pred.shape[1:]))
-                metric.update(sums, pred.reshape(-1, 1), pred.reshape(-1, 1), labels, label_weights)
-            elif isinstance(metric, R2) and self.r2_offset is not None:
+        for (_, _, column), (metric, sums) in zip(self._entries, self._split_accumulator(acc), strict=True):
+            y_pred, y_true = pred, y
+            if isinstance(metric, R2) and self.r2_offset is not None:
                 offset = self.r2_offset.reshape(pred.shape[1:])
-                metric.update(sums, z, pred - offset, y.reshape(pred.shape) - offset, weights)
+                y_pred, y_true = pred - offset, y.reshape(pred.shape) - offset
+            if column is not None:
+                y_pred, y_true = y_pred[:, [column]], y_true if self._quantiles else y_true[:, column]
+            if self._is_multilabel(metric):
+                labels = (y_true.reshape(-1) > 0.5).astype(np.int64)
+                label_weights = np.repeat(weights, math.prod(y_pred.shape[1:]))
+                metric.update(sums, y_pred.reshape(-1, 1), y_pred.reshape(-1, 1), labels, label_weights)
             else:
-                metric.update(sums, z, pred, y, weights)
+                metric.update(sums, z, y_pred, y_true, weights)
 
     @cached_property
     def r2_offset(self) -> Array | None:
@@ -208,7 +251,7 @@ class MetricSet:
         if acc[1] == 0:
             return {}
         return {"loss": float(self.loss.unit * acc[0] / acc[1])} | {
-            m.name: m.result(sums) for m, sums in self._split_accumulator(acc)
+            name: m.result(sums) for name, (m, sums) in zip(self.names[1:], self._split_accumulator(acc), strict=True)
         }
 
     def tells(self, acc: Array) -> bool:
@@ -218,17 +261,40 @@ class MetricSet:
     @cached_property
     def _ends(self) -> list[int]:
         """End offsets of the loss sums and of each metric's sums in the accumulator."""
-        return list(itertools.accumulate((m.size(self._get_prediction_shape(m)) for m in self.metrics), initial=3))
+        sizes = (m.size(self._get_prediction_shape(m) if column is None else (1,)) for _, m, column in self._entries)
+        return list(itertools.accumulate(sizes, initial=3))
+
+    @cached_property
+    def _entries(self) -> list[tuple[str, Metric, int | None]]:
+        """The name, metric and prediction column of each result. The column None stands for all columns."""
+        entries: list[tuple[str, Metric, int | None]] = [(m.name, self._bind(m, None), None) for m in self.metrics]
+        for metric in self.metrics:
+            if type(metric) in METRICS.values() and not isinstance(metric, RecallAtK):  # others may need whole rows
+                entries += [(f"{metric.name}/{name}", self._bind(metric, i), i) for i, name in enumerate(self.targets)]
+        return entries
+
+    @cached_property
+    def _quantiles(self) -> tuple[float, ...]:
+        loss = plain_loss(self.loss)
+        return loss.levels if isinstance(loss, Quantile) else ()
+
+    def _bind(self, metric: Metric, column: int | None) -> Metric:
+        """Fill in the metric arguments that come from the loss."""
+        if isinstance(metric, Pinball) and self._quantiles:
+            return Pinball(self._quantiles if column is None else self._quantiles[column])
+        if isinstance(loss := plain_loss(self.loss), LogLinkLoss) and metric == Deviance():
+            return Deviance(loss.power)
+        return metric
 
     def _is_multilabel(self, metric: Metric) -> bool:
         """Return whether the metric treats each output as a separate binary label."""
-        return metric.target == "classes" and self.loss.target == "values"
+        return metric.target == "classes" and self.loss.target == "values" and not isinstance(metric, RecallAtK)
 
     def _get_prediction_shape(self, metric: Metric) -> Shape:
         return (1,) if self._is_multilabel(metric) else self.loss.predicted(self.out_shape)
 
     def _split_accumulator(self, acc: Array) -> Iterator[tuple[Metric, Array]]:
-        for metric, start, stop in zip(self.metrics, self._ends[:-1], self._ends[1:], strict=True):
+        for (_, metric, _), start, stop in zip(self._entries, self._ends[:-1], self._ends[1:], strict=True):
             yield metric, acc[start:stop]
 
 

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
 
 from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
+from sparkdl.nn.losses.regression import compute_deviance, parse_quantiles
 from sparkdl.train.metrics.base import Metric, ratio
 
-__all__ = ["R2", "MeanAbsoluteError", "MeanSquaredError"]
+__all__ = ["R2", "Coverage", "Deviance", "MeanAbsoluteError", "MeanSquaredError", "Pinball", "RootMeanSquaredError"]
 
 MIN_RELATIVE_VARIANCE = 1e-12  # a variance below this fraction of the mean square is rounding error
 
@@ -86,6 +89,98 @@ class R2(Metric):
         constant = variance <= MIN_RELATIVE_VARIANCE * square
         scores = 1 - residual / np.where(constant, 1.0, variance)
         return float(np.where(constant, residual == 0, scores).mean())
+
+
+@dataclass(frozen=True)
+class RootMeanSquaredError(Metric):
+    """Root mean squared error. With several outputs, it is the mean of their RMSEs, as in scikit-learn."""
+
+    target = "values"
+
+    @property
+    def name(self) -> str:
+        return "rmse"
+
+    def size(self, out_shape: Shape) -> int:
+        return 1 + math.prod(out_shape)
+
+    def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
+        acc[0] += w.sum()
+        acc[1:] += w @ _compute_errors(pred, y) ** 2
+
+    def result(self, acc: Array) -> float:
+        return ratio(np.sqrt(acc[1:]).mean(), np.sqrt(acc[0]))
+
+
+class _RowMean(Metric):
+    """Base of regression metrics that accumulate [weighted sum of row scores, weight]."""
+
+    target = "values"
+
+    def size(self, out_shape: Shape) -> int:
+        return 2
+
+    def result(self, acc: Array) -> float:
+        return ratio(acc[0], acc[1])
+
+
+@dataclass(frozen=True)
+class Pinball(_RowMean):
+    """Mean pinball loss of the predictions, averaged over the quantiles.
+
+    Args:
+        quantiles: The level to score a model without a `Quantile` loss at. That loss supplies its own levels.
+    """
+
+    quantiles: float | Sequence[float] = (0.5,)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "quantiles", parse_quantiles(self.quantiles))
+
+    @property
+    def name(self) -> str:
+        return "pinball"
+
+    def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
+        errors = pred.reshape(len(y), -1).astype(np.float64) - y.reshape(len(y), -1)
+        acc += w @ (errors * ((errors > 0) - np.array(self.quantiles))).mean(axis=1), w.sum()
+
+
+@dataclass(frozen=True)
+class Coverage(_RowMean):
+    """Fraction of targets at or below the prediction or, with several quantiles, between the outermost two."""
+
+    @property
+    def name(self) -> str:
+        return "coverage"
+
+    def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
+        pred, y = pred.reshape(len(y), -1), y.reshape(len(y), -1)
+        covered = y <= pred if pred.shape == y.shape else (pred[:, :1] <= y) & (y <= pred[:, -1:])
+        acc += w @ covered.mean(axis=1), w.sum()
+
+
+@dataclass(frozen=True)
+class Deviance(_RowMean):
+    """Mean Tweedie deviance. Predictions are clipped below at the float64 machine epsilon.
+
+    Args:
+        power: From 1 (Poisson) to 2 (gamma). Defaults to the power of a `Tweedie` loss, and otherwise to 1.
+    """
+
+    power: float | None = None
+
+    def __post_init__(self) -> None:
+        if self.power is not None and not 1 <= self.power <= 2:
+            raise InvalidValueError(f"Deviance needs a power from 1 (Poisson) to 2 (gamma); got {self.power}.")
+
+    @property
+    def name(self) -> str:
+        return "deviance" if self.power is None else f"deviance_{self.power:g}"
+
+    def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
+        mu = np.maximum(pred.reshape(len(y), -1).astype(np.float64), np.finfo(np.float64).eps)
+        acc += w @ compute_deviance(y.reshape(mu.shape), mu, self.power or 1.0).mean(axis=1), w.sum()
 
 
 def _compute_errors(pred: Array, y: Array) -> Array:

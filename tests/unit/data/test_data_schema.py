@@ -98,7 +98,8 @@ def test_invalid_spec_arguments_are_rejected(options, words):
         ({"features": ("raw", "a"), "image": "encoded"}, "encoded images must be one column"),
         ({"features": ("raw",), "image": "spark"}, "column 'raw' has type .*needs one struct column"),
         ({"label": "when"}, "column 'when' has type timestamp.* a class label must be a number, a boolean or a string"),
-        ({"label": "words"}, 'For array targets, use a regression loss, such as "mse"'),
+        ({"label": "words"}, "lists of tags need the loss"),
+        ({"label": "pixels"}, 'For array targets, use a regression loss, such as "mse"'),
         (
             {"label": "name", "target": "values"},
             "a regression target must be numeric. For classification, use",

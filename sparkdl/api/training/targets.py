@@ -1,0 +1,96 @@
+"""Choice of the loss and the tag vocabulary for labels with several values per row."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+
+from sparkdl.api.sources import arrow_rows, is_spark_frame
+from sparkdl.data import DataSpec
+from sparkdl.data.io.arrow import is_list, is_text, plain
+from sparkdl.data.io.files import find_format, open_files
+from sparkdl.data.io.normalize import normalize_layout, normalize_string
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.nn import BinaryCrossEntropy, Loss
+
+if TYPE_CHECKING:
+    from pyspark.sql import DataFrame
+
+__all__ = ["resolve_targets"]
+
+MAX_TAGS = 2000  # that are collected automatically; each takes one byte per row in the shards
+
+
+def resolve_targets(data: Any, spec: DataSpec, loss: Loss | None) -> tuple[DataSpec, Loss | None]:
+    """Collect the tags of a label that holds lists of strings, and default to the multi-label loss where needed.
+
+    Raises:
+        ConfigError: If the loss does not support several labels per row.
+        DataError: If a tag column has no tags or too many.
+    """
+    multilabel = loss is None or (loss.target == "values" and loss.from_logits)
+    if multilabel and isinstance(spec.label, str) and not spec.tags:
+        if is_spark_frame(data):
+            values = _collect_spark_tags(data, spec.label)
+        else:
+            values = _collect_local_tags(_read_label(data, spec, parse_text=loss is not None), spec.label)
+        if values is not None:
+            spec = replace(spec, tags=_build_vocabulary(spec.label, values))
+    if not spec.tags and len(spec.label_columns) < 2:
+        return spec, loss
+    if loss is not None and not multilabel and (spec.tags or loss.target == "classes"):
+        raise ConfigError(
+            f'{type(loss).__name__} cannot predict several labels per row. Use the loss "binary_cross_entropy" for '
+            'tags and 0/1 columns, or "mse" for several numeric columns.'
+        )
+    return spec, loss or BinaryCrossEntropy()
+
+
+def _build_vocabulary(name: str, values: set[str]) -> tuple[str, ...]:
+    if len(values) > MAX_TAGS:
+        raise DataError(
+            f"column {name!r} has more than {MAX_TAGS:,} distinct tags. List those to predict in data.tags."
+        )
+    if not (tags := set(map(normalize_string, values)) - {""}):
+        raise DataError(f"column {name!r} must contain at least one tag, but all its lists are empty.")
+    return tuple(sorted(tags))
+
+
+def _collect_spark_tags(df: DataFrame, name: str) -> set[str] | None:
+    """Return up to MAX_TAGS + 1 distinct tags, or None if the column does not hold lists of strings."""
+    from pyspark.sql import functions as F
+
+    from sparkdl.data.spark.columns import named_column
+
+    if [dtype for column, dtype in df.dtypes if column == name] != ["array<string>"]:
+        return None
+    tags = df.select(F.explode(named_column(name))).dropna().distinct()
+    return {row[0] for row in tags.limit(MAX_TAGS + 1).collect()}
+
+
+def _collect_local_tags(batches: Iterable[pa.RecordBatch], name: str) -> set[str] | None:
+    """Like `_collect_spark_tags`, for Arrow batches."""
+    tags: set[str] | None = None
+    for batch in batches:
+        dtype = plain(batch[name].type) if batch.schema.names.count(name) == 1 else pa.null()
+        if not (is_list(dtype) and is_text(dtype.value_type)):
+            break
+        tags = {*(tags or ()), *normalize_layout(batch[name]).flatten().unique().drop_null().to_pylist()}
+        if len(tags) > MAX_TAGS:
+            break
+    return tags
+
+
+def _read_label(data: Any, spec: DataSpec, *, parse_text: bool) -> Iterable[pa.RecordBatch]:
+    """Read the label column of local data. Text files take a pass of type inference, so only if `parse_text`."""
+    if not isinstance(data, str | os.PathLike):
+        batches: list[pa.RecordBatch] = arrow_rows(data, spec.label_columns).to_batches()
+        return batches
+    if find_format(data) not in (("parquet", "json") if parse_text else ("parquet",)):
+        return ()
+    files = open_files(data, spec=spec, columns=spec.label_columns)
+    return files.batches() if spec.label in files.schema.names else ()

@@ -1,0 +1,48 @@
+"""Multi-label targets that are given as a list of tags per row."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from dataclasses import replace
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from sparkdl._typing import Array
+from sparkdl.data.io.columns import column, nulls
+from sparkdl.data.io.normalize import normalize_text
+from sparkdl.data.spec import DataSpec
+from sparkdl.data.stats.invalid_rows import Findings
+from sparkdl.errors import ConfigError
+
+__all__ = ["encode_tags", "keep_tags"]
+
+log = logging.getLogger(__name__)
+
+
+def encode_tags(batch: pa.RecordBatch, name: str, tags: Sequence[int | str], problems: Findings) -> Array:
+    """Convert a list column to indicators (N, len(tags)). Unknown tags are ignored, and a null list is invalid."""
+    lists, known = column(batch, name), pa.array(tags)
+    problems.add(name, "null", np.flatnonzero(nulls(lists)), "null")
+    values = lists.flatten().cast(known.type)
+    if isinstance(tags[0], str):
+        values, known = normalize_text(values), normalize_text(known)
+    index = pc.index_in(values, known).fill_null(-1).to_numpy()
+    rows = np.repeat(np.arange(len(lists)), pc.list_value_length(lists).fill_null(0).to_numpy())
+    y = np.zeros((len(lists), len(tags)), np.uint8)
+    y[rows[index >= 0], index[index >= 0]] = 1
+    return y
+
+
+def keep_tags(spec: DataSpec, trained: DataSpec) -> DataSpec:
+    """Return `spec` with the tags of the model being fine-tuned, so that each output keeps its meaning."""
+    if not (spec.tags and trained.tags):
+        return spec
+    new = [tag for tag in spec.tags if tag not in trained.tags]
+    if len(new) == len(spec.tags):
+        raise ConfigError(f"The initial model predicts none of the tags, such as {new[0]!r}. Train from scratch.")
+    if new:
+        log.warning("fine-tuning ignores %d new tag(s), such as %r. Train from scratch to add them", len(new), new[0])
+    return replace(spec, tags=trained.tags)
