@@ -13,6 +13,7 @@ from sparkdl.data.schema import Packing
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import PretrainedKind, kind_from_json, kind_to_json
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder, match_model
+from sparkdl.data.text.values import max_batch_rows
 
 if TYPE_CHECKING:
     from sparkdl.pretrained import Encoder
@@ -73,6 +74,11 @@ class DataInfo:
         """The pretrained encoder of each column that has one. The weights of a tuned encoder are in the model."""
         kinds = self.preprocess.kinds if isinstance(self.preprocess, TableEncoder) else {}
         return {name: k.get_encoder() for name, k in kinds.items() if isinstance(k, PretrainedKind) and k.encoder}
+
+    @property
+    def max_batch_rows(self) -> int | None:
+        """The most rows to preprocess at once if they hold text, images or sparse vectors, and otherwise None."""
+        return max_batch_rows(self.preprocess.columns) if isinstance(self.preprocess, TableEncoder) else None
 
     @property
     def scoring_spec(self) -> DataSpec:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from sparkdl.api.sources import spooled
 from sparkdl.api.training.settings import FitSettings
+from sparkdl.api.training.text import refine_spec
 from sparkdl.config import Config
 from sparkdl.data import DataInfo, DataSpec, LabelMap, Preprocess
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
@@ -30,7 +32,7 @@ def planned_task(config: Config, data: Any = None) -> Task:
     fit_settings = FitSettings(config.model, loss, optimizer, schedule, settings.settings, settings.metrics)
     spec = fit_settings.spec(config.data.spec, config.data.valid is not None)
     info = None if fit_settings.recipe else _info_from_config(config, spec)
-    return fit_settings.task(info or _info_from_data(config, spec, data), 1)[0]
+    return fit_settings.task(info or _info_from_data(config, spec, data, fit_settings.detects_text), 1)[0]
 
 
 def _info_from_config(config: Config, spec: DataSpec) -> DataInfo | None:
@@ -50,7 +52,7 @@ def _info_from_config(config: Config, spec: DataSpec) -> DataInfo | None:
     )
 
 
-def _info_from_data(config: Config, spec: DataSpec, rows: Any) -> DataInfo:
+def _info_from_data(config: Config, spec: DataSpec, rows: Any, detect_text: bool) -> DataInfo:
     """Describe the dataset by reading the training data."""
     rows = config.data.train if rows is None else rows
     if rows is None:
@@ -60,7 +62,10 @@ def _info_from_data(config: Config, spec: DataSpec, rows: Any) -> DataInfo:
         )
     labels = None if config.data.classes is None else LabelMap(config.data.classes)
     try:
-        with spooled(rows, spec, labels=labels, workers=1) as (_, shards):
+        with spooled(rows, spec, labels=labels, workers=1, refine=partial(refine_spec, infer=detect_text)) as (
+            _,
+            shards,
+        ):
             return shards.info
     except DataError as e:
         raise DataError(

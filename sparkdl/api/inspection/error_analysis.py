@@ -32,6 +32,8 @@ def sampled(scorer: Scorer, data: Any) -> pa.Table:
     """Collect a uniform random sample of labelled rows, bounded by MAX_ROWS and MAX_BYTES."""
     spec = scorer.data.evaluation_spec
     limit = max(1, min(MAX_ROWS, MAX_BYTES // (8 * (math.prod(scorer.data.shape) + math.prod(scorer.model.out_shape)))))
+    if (batch_rows := scorer.data.max_batch_rows) is not None:  # the shape does not show the size of texts and images
+        limit = min(limit, 2 * batch_rows)
     if is_spark_frame(data):
         from sparkdl.api.inference.spark import select_inputs
         from sparkdl.data.spark.columns import bundled, restored

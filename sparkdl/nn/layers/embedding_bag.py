@@ -13,7 +13,7 @@ from sparkdl.fields import COUNT, FRACTION, check_fields
 from sparkdl.inputs import Bags
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import wanted
-from sparkdl.nn.initializers import Zeros
+from sparkdl.nn.initializers import RandomNormal
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec
 from sparkdl.nn.layers.dropout import draw_dropout_mask
 from sparkdl.ops.embedding_bag import sum_bags, sum_bags_grad
@@ -34,13 +34,13 @@ class EmbeddingBag(Layer):
         size: Number of embeddings.
         dim: Length of each embedding.
         dropout: Probability of dropping each entry of a bag during training.
-        init: Initializer for the weights. With zeros, indices that never occur in training have no effect.
+        init: Initializer for the weights. The default is small, so that indices unseen in training hardly matter.
     """
 
     size: int = field(metadata=COUNT)
     dim: int = field(metadata=COUNT)
     dropout: float = field(default=0.0, metadata=FRACTION)
-    init: Initializer = Zeros()
+    init: Initializer = RandomNormal(1e-3)
 
     def __post_init__(self) -> None:
         check_fields(self)
