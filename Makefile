@@ -8,13 +8,13 @@ CONF   ?= $(if $(filter retrain,$(JOB)),conf/retrain-flights.toml,conf/digits.to
 ARGS   ?=
 LONG   ?= -m "not long"
 
-# A JVM that optimises its code for long runs spends more time on that than the training on one machine takes.
+# Short local runs do not benefit from the JVM's optimizing compiler.
 JVM   := -XX:TieredStopAtLevel=1 -XX:+UseSerialGC
-# With its classes from an archive, where `make env` or `make test` has made one, Spark starts with half the work.
+# A class data archive, if `make env` or `make test` has built one, halves Spark's startup cost.
 READY := $(if $(wildcard .venv/spark.jsa),-Xlog:disable -XX:SharedArchiveFile=\"$(CURDIR)/.venv/spark.jsa\")
 LOCAL := SPARK_LOCAL_IP=127.0.0.1 SPARK_LAUNCHER_OPTS="$(JVM)" SPARK_SUBMIT_OPTS="$(JVM) $(READY) $$SPARK_SUBMIT_OPTS"
 
-# A Spark, an interpreter or a notebook set up for other work must not leak in.
+# Ignore any Spark or Python that the shell has configured for other work.
 SPARK_SUBMIT = env -u SPARK_HOME -u PYSPARK_DRIVER_PYTHON -u PYSPARK_DRIVER_PYTHON_OPTS \
     PYSPARK_PYTHON=$(BIN)/python $(if $(filter local%,$(MASTER)),$(LOCAL)) \
     $(BIN)/spark-submit --master '$(MASTER)' --properties-file conf/spark-defaults.conf \
@@ -25,13 +25,13 @@ PACKAGES := bash scripts/make_env.sh
 JAVA     := bash scripts/ensure_java.sh
 KERNELS  := $(BIN)/python -m sparkdl.compiled --quiet
 ARCHIVE  := bash scripts/archive_spark.sh || echo "Spark's classes were not archived; it starts without, which is slower." >&2
-NUMPY    := echo "The numerical kernels were not compiled; NumPy computes instead, which is slower." >&2
+NUMPY    := echo "Precompiling the kernels failed; they will be compiled on first use." >&2
 TESTED   := cloud plot image onnx delta iceberg test
 
-# The JVM announces a module that Spark has it load, which cannot be switched off.
+# Spark loads an incubator module, and the JVM's warning about it cannot be disabled.
 QUIET_JVM := (trap '' INT; grep --line-buffered -v 'WARNING: Using incubator modules' || true)
 
-# Where it is set, as in many containers, each process would compile all modules anew: seconds of every worker's start.
+# Many containers set this variable, which adds seconds of bytecode compilation to every worker's startup.
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help env run test test-versions check format docs bench dist clean
@@ -47,18 +47,17 @@ env: ## everything the other targets need
 
 run: ## a job, JOB=train: CONF=conf/digits.toml, MASTER=local[2], ARGS="--set training.epochs=5"
 	@$(JAVA)
-	@$(PACKAGES) fast
-	@$(KERNELS) --only float32 || $(NUMPY)
+	@$(PACKAGES)
 	@set -o pipefail; { $(SPARK_SUBMIT) jobs/$(JOB).py $(CONF) $(ARGS) 2>&1 >&3 | $(QUIET_JVM) >&2; } 3>&1
 
-test: ## the tests, in two processes: ARGS="-k name" for some, ARGS="-n 0" in one, LONG= for those that take long, too
+test: ## the quick tests: ARGS="-k name" selects some, ARGS="-n 0" uses one process, LONG= adds the long tests
 	@$(JAVA)
 	@$(PACKAGES) $(TESTED)
 	@$(KERNELS) || $(NUMPY)
 	@$(ARCHIVE)
 	@$(BIN)/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder $(LONG) $(ARGS)
 
-test-versions: ## some tests with the oldest and the newest Spark that the package runs on
+test-versions: ## selected tests on the oldest and newest supported Python and Spark
 	@$(JAVA)
 	@$(PACKAGES)
 	@PYTHON=$(BIN)/python bash scripts/test_versions.sh $(ARGS)
@@ -74,7 +73,7 @@ format: ## rewrite the sources in the project's style
 	@$(BIN)/ruff check --fix .
 	@$(BIN)/ruff format .
 
-docs: ## the documentation, as pages in out/docs; a link that leads nowhere is an error
+docs: ## the documentation, as pages in out/docs; a broken link is an error
 	@$(PACKAGES) docs
 	@$(BIN)/python -m sphinx -q -W --keep-going -d out/doctrees docs out/docs
 	@echo "documentation: out/docs/index.html"
