@@ -65,6 +65,8 @@ def describe_inputs(data: DataInfo, input_dtype: str = "auto") -> dict[str, Any]
 
 
 def _describe_feature(feature: Feature) -> dict[str, Any]:
+    if feature.column.is_variable:
+        raise build_export_error(feature.column.name, "text, image and sparse vector columns have no ONNX equivalent.")
     kind = feature.column.kind
     entry: dict[str, Any] = {"kind": type(kind).__name__.lower()}
     if isinstance(feature, TimeFeature) and feature.knots:
