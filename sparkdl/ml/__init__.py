@@ -1,6 +1,7 @@
 """Neural network estimators for Spark ML pipelines, CrossValidator and evaluators."""
 
 from sparkdl.ml.classifier import NeuralNetworkClassificationModel, NeuralNetworkClassifier
+from sparkdl.ml.encoder import PretrainedEncoder
 from sparkdl.ml.regressor import NeuralNetworkRegressionModel, NeuralNetworkRegressor
 from sparkdl.ml.search import NeuralNetworkSearch, NeuralNetworkSearchModel
 from sparkdl.ml.summary import TrainingSummary
@@ -12,5 +13,6 @@ __all__ = [
     "NeuralNetworkRegressor",
     "NeuralNetworkSearch",
     "NeuralNetworkSearchModel",
+    "PretrainedEncoder",
     "TrainingSummary",
 ]

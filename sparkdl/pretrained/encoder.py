@@ -25,7 +25,6 @@ from sparkdl.pretrained.images import ImageProcessor
 from sparkdl.pretrained.source import WEIGHTS
 from sparkdl.pretrained.tokenizer import Tokenizer
 from sparkdl.pretrained.weights import merge_adapters, to_transformers
-from sparkdl.storage.files import Files
 from sparkdl.storage.filesystems import open_files
 from sparkdl.storage.folders import publish_folder
 from sparkdl.storage.tensors import pack, under
@@ -174,19 +173,18 @@ class Encoder:
         """Return a small copy that can only preprocess, for a model that holds the fine-tuned weights itself."""
         return replace(self, weights={})
 
-    def export(self, path: str | os.PathLike[str], overwrite: bool = False, *, files: Files | None = None) -> None:
+    def export(self, path: str | os.PathLike[str], overwrite: bool = False) -> None:
         """Write a folder that `transformers.AutoModel.from_pretrained` and `sparkdl.pretrained.load` can read.
 
         Args:
             path: Local path or URL of the folder.
             overwrite: Replace an existing exported model, once the new one is completely written.
-            files: The file system. By default it is chosen from `path`.
 
         Raises:
             ConfigError: If the path exists and `overwrite` is false, or it holds something other than a model.
         """
         path = os.fspath(path)
-        files = files or open_files(path)
+        files = open_files(path)
         if files.exists(path) and not (overwrite and files.exists(f"{path}/{CONFIG}")):
             raise ConfigError(f"{path} exists. Choose another path, or pass overwrite=True if it is an exported model.")
         config = {key: value for key, value in self.configs[CONFIG].items() if key not in ("dtype", "torch_dtype")}

@@ -1,0 +1,54 @@
+"""Embeddings from a trained model, and access to its pretrained encoders."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.api.inference.inputs import read_features
+from sparkdl.api.inference.scoring import Outputs, Scorer
+from sparkdl.api.sources import is_spark_frame
+from sparkdl.errors import ConfigError
+from sparkdl.fields import check_choice
+from sparkdl.nn.layers.encoders import find_encoders
+from sparkdl.nn.transforms.features import remove_head
+from sparkdl.storage.tensors import under
+
+if TYPE_CHECKING:
+    from pyspark.sql import DataFrame
+
+    from sparkdl.pretrained import Encoder
+
+__all__ = ["embed", "get_encoder"]
+
+
+def embed(scorer: Scorer, data: Any, column: str, output_types: str) -> DataFrame | Array:
+    """Score `data` with the network's output layer removed. See `TrainedModel.embed`."""
+    check_choice("embed", "output_types", output_types, ("ml", "plain"))
+    outputs = Outputs(column, "", plain_types=output_types == "plain")
+    extractor = Scorer(*remove_head(scorer.model, scorer.params), replace(scorer.data, labels=None), outputs)
+    if is_spark_frame(data):
+        from sparkdl.api.inference.spark import transform
+
+        return transform(data, extractor)
+    rows = read_features(data, scorer.data)
+    return extractor.predict_array(rows) if isinstance(rows, np.ndarray) else extractor.predict(rows)
+
+
+def get_encoder(scorer: Scorer, column: str | None) -> Encoder:
+    """Return a column's encoder with the model's current weights. See `TrainedModel.get_encoder`."""
+    encoders, model = scorer.data.encoders, scorer.model
+    if not encoders:
+        raise ConfigError("This model has no column with a pretrained encoder.")
+    if column is None and len(encoders) == 1:
+        (column,) = encoders
+    if column is None or column not in encoders:
+        raise ConfigError(f"column must be one of the columns with an encoder, {list(encoders)}; got {column!r}.")
+    tuned = [name for name, encoder in encoders.items() if not encoder.weights]
+    if column not in tuned:
+        return encoders[column]
+    prefix = list(find_encoders(model.net, model.in_shape))[tuned.index(column)]
+    return encoders[column].with_weights(under(prefix, {**model.layout.views(scorer.params), **model.layout.constants}))

@@ -1,0 +1,163 @@
+"""A Spark ML transformer that embeds a text or image column with a pretrained encoder."""
+
+from __future__ import annotations
+
+import json
+import os
+import posixpath
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+from pyspark import keyword_only
+from pyspark.ml import Transformer
+from pyspark.ml.param import Param, Params, TypeConverters
+from pyspark.ml.param.shared import HasInputCol, HasOutputCol
+from pyspark.ml.util import MLReadable, MLWritable
+from pyspark.sql import DataFrame
+from pyspark.sql import types as T
+from typing_extensions import Self
+
+from sparkdl import pretrained
+from sparkdl.api.inference.arrow_function import create_udf
+from sparkdl.api.inference.spark import is_case_sensitive, match_names
+from sparkdl.backends.spark.broadcast import SharedValue, share_once
+from sparkdl.backends.spark.hadoop_fs import files_for
+from sparkdl.data.schema import check_columns
+from sparkdl.data.spark.columns import named_column
+from sparkdl.errors import ConfigError, DataError, ModelFormatError
+from sparkdl.ml.persistence import StageReader, StageWriter
+from sparkdl.storage.tensors import check_seal, pack, seal, unpack
+from sparkdl.train.step.allocator import USUAL, hold
+
+__all__ = ["PretrainedEncoder"]
+
+ENCODER_FILE, CHECKSUM_FILE = "encoder.safetensors", "checksum.json"
+LOAD_PARAMS = ("encoder", "revision", "maxLength", "imageSize", "int8")
+INPUT_TYPES = {"text": T.StringType, "image": T.BinaryType}
+
+
+class PretrainedEncoder(Transformer, HasInputCol, HasOutputCol, MLWritable, MLReadable[Any]):
+    """Adds a vector column with the embeddings of a pretrained text or image encoder.
+
+    The driver loads the model and broadcasts it. A saved stage contains the weights, so loading it needs no download.
+    Null and blank values give zero vectors.
+
+    Args:
+        encoder: Name on the Hugging Face Hub, or a folder on the driver.
+        inputCol: A string column or, for an image encoder, a binary column with image files.
+        outputCol: Name of the new column. Defaults to "embedding".
+        revision: Branch, tag or commit on the Hub. Defaults to the main branch.
+        maxLength: Token count at which text is truncated. Defaults to the model's limit.
+        imageSize: Side in pixels to which a ResNet's images are resized. Defaults to its training size.
+        int8: Whether to quantize a transformer's weights for speed.
+    """
+
+    nested = ()  # StageWriter saves no inner stages
+
+    encoder = Param(Params._dummy(), "encoder", "Hub name or local folder of the model", TypeConverters.toString)
+    revision = Param(Params._dummy(), "revision", "branch, tag or commit on the Hub", TypeConverters.toString)
+    maxLength = Param(Params._dummy(), "maxLength", "token count at which text is truncated", TypeConverters.toInt)
+    imageSize = Param(Params._dummy(), "imageSize", "side in pixels of a ResNet's input", TypeConverters.toInt)
+    int8 = Param(Params._dummy(), "int8", "whether to quantize the weights to int8", TypeConverters.toBoolean)
+
+    _input_kwargs: dict[str, Any]
+
+    @keyword_only
+    def __init__(
+        self,
+        *,
+        encoder: str | None = None,
+        inputCol: str | None = None,
+        outputCol: str = "embedding",
+        revision: str | None = None,
+        maxLength: int | None = None,
+        imageSize: int | None = None,
+        int8: bool = False,
+    ) -> None:
+        super().__init__()
+        self._loaded = dict[tuple[Any, ...], pretrained.Encoder]()  # by the values of LOAD_PARAMS
+        self._setDefault(outputCol="embedding", int8=False)
+        self.setParams(**self._input_kwargs)
+
+    def setParams(self, **params: Any) -> Self:
+        """Set several params.
+
+        Args:
+            **params: Any arguments of the constructor.
+
+        Returns:
+            This stage.
+        """
+        return self._set(**{name: value for name, value in params.items() if value is not None})
+
+    def write(self) -> StageWriter:
+        """Return a writer that saves the params and the weights."""
+        return _EncoderWriter(self)
+
+    @classmethod
+    def read(cls) -> StageReader[PretrainedEncoder]:
+        """Return a reader for saved stages of this class."""
+        return _EncoderReader(cls)
+
+    def _get_load_arguments(self) -> tuple[Any, ...]:
+        return tuple(self.getOrDefault(name) if self.isDefined(name) else None for name in LOAD_PARAMS)
+
+    def _load_encoder(self) -> pretrained.Encoder:
+        """Load the encoder, unless the one in memory matches the current params."""
+        key = name, revision, max_length, image_size, int8 = self._get_load_arguments()
+        if name is None:
+            raise ConfigError("PretrainedEncoder needs a model. Set encoder to a Hub name or a local folder.")
+        if key not in self._loaded:
+            encoder = pretrained.load(name, revision, max_length, image_size)
+            self._loaded = {key: encoder.quantized() if int8 else encoder}
+        return self._loaded[key]
+
+    def _transform(self, dataset: DataFrame) -> DataFrame:
+        from pyspark.ml.functions import array_to_vector  # imports pandas and SciPy, which executors do not need
+
+        if not self.isDefined(self.inputCol):
+            raise ConfigError("PretrainedEncoder needs a column to embed. Set inputCol.")
+        spark, source, output = dataset.sparkSession, self.getInputCol(), self.getOutputCol()
+        columns = match_names(dataset.columns, [source, output], is_case_sensitive(spark))
+        check_columns([source], columns)
+        if output in columns:
+            raise DataError(f"Output column {output!r} already exists. Drop it, or choose another outputCol.")
+        encoder, actual = self._load_encoder(), dataset.schema[columns.index(source)].dataType
+        if not isinstance(actual, expected := INPUT_TYPES[encoder.modality]):
+            raise DataError(
+                f"The {encoder.modality} encoder {encoder.name!r} takes a {expected.typeName()} column, but {source!r} "
+                f"is {actual.simpleString()}."
+            )
+        encode = create_udf(partial(_encode_batches, share_once(spark, encoder)), T.ArrayType(T.FloatType()))
+        size = {"ml_attr": {"num_attrs": encoder.dim}}  # spares later stages a job to find the vector size
+        return dataset.select("*", array_to_vector(encode(named_column(source))).alias(output, metadata=size))
+
+
+def _encode_batches(
+    shared: SharedValue[pretrained.Encoder], batches: Iterator[tuple[pa.Array, ...]]
+) -> Iterator[pa.Array]:
+    hold(USUAL)
+    for (values,) in batches:
+        vectors = shared.value.encode(value.as_py() for value in values)
+        yield pa.ListArray.from_arrays(np.arange(len(vectors) + 1, dtype=np.int32) * vectors.shape[1], vectors.ravel())
+
+
+class _EncoderWriter(StageWriter):
+    def contents(self) -> dict[str, bytes]:
+        data = pack(self._stage._load_encoder().to_tensors())
+        return {ENCODER_FILE: data, CHECKSUM_FILE: json.dumps(seal(data)).encode(), **super().contents()}
+
+
+class _EncoderReader(StageReader[PretrainedEncoder]):
+    def load(self, path: str | os.PathLike[str]) -> PretrainedEncoder:
+        stage, files = super().load(path), files_for(os.fspath(path), self.sparkSession)
+        try:
+            data = files.read_bytes(posixpath.join(path, ENCODER_FILE))
+            check_seal(data, json.loads(files.read_bytes(posixpath.join(path, CHECKSUM_FILE))))
+        except (FileNotFoundError, ValueError, KeyError) as e:
+            raise ModelFormatError(f"The encoder saved in {path} cannot be read: {e}") from e
+        stage._loaded = {stage._get_load_arguments(): pretrained.Encoder.from_tensors(unpack(data))}
+        return stage
