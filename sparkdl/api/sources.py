@@ -17,6 +17,7 @@ from sparkdl.backends import Backend, LocalBackend, ProcessBackend, Shards
 from sparkdl.compiled.blas import multiplying_alone
 from sparkdl.data import DataInfo, DataSpec, LabelMap, LocalShards, Placement, Preparation, spool_local
 from sparkdl.data.io.files import FileTable, open_files
+from sparkdl.data.stats.grouped_split import write_with_validation
 from sparkdl.data.tabular.column_types import Kind, PretrainedKind
 from sparkdl.data.text.detection import SAMPLE_ROWS, detect_kind, is_detectable
 from sparkdl.data.text.encoders import load_encoders
@@ -121,7 +122,8 @@ def spooled(
         spec = spec if refine is None else refine(spec, partial(detect_kinds, data))
         has_encoder = any(isinstance(kind, PretrainedKind) and kind.encoder for kind in spec.columns.values())
         share = partial(share_once, data.sparkSession) if has_encoder else None
-        with spool(data, spec, ranks, valid_df=valid, labels=labels, preprocess=preprocess, share=share) as shards:
+        options: dict[str, Any] = {"valid_df": valid, "labels": labels, "preprocess": preprocess, "share": share}
+        with write_with_validation(lambda split: spool(data, split, ranks, **options), spec) as shards:
             shards.info = record_attributes(data, shards.info)
             if valid is not None:
                 check_attributes(valid, shards.info, spec.read_columns)
@@ -155,15 +157,15 @@ def _materialize_locally(
     held_out = None if valid is None else _open(valid, spec, info, files)
     with tempfile.TemporaryDirectory(prefix="sparkdl-") as folder:
 
-        def write(ranks: Placement, **known: Any) -> LocalShards:
+        def write(spec: DataSpec, ranks: Placement, **known: Any) -> LocalShards:
             valid_batches = None if held_out is None else _iterate_batches(held_out)
             shards = spool_local(_iterate_batches(train), spec, ranks, folder, valid=valid_batches, **known)
             if files is not None:
                 shards.info = replace(shards.info, csv=files.choices.options, detected=files.choices.detected)
             return shards
 
-        with write(placement, **fitted) as local:
-            local.over = partial(write, labels=local.info.labels, preprocess=local.info.preprocess)
+        with write_with_validation(partial(write, ranks=placement, **fitted), spec) as local:
+            local.over = partial(write, local.info.spec, labels=local.info.labels, preprocess=local.info.preprocess)
             yield local
 
 

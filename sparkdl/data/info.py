@@ -146,6 +146,7 @@ class DataInfo:
         spec["columns"] = {name: kind_from_json(kind) for name, kind in spec.get("columns", {}).items()}
         spec["entries"] = {name: tuple(entries) for name, entries in spec.get("entries", {}).items()}
         spec["numbers"] = kind_from_json(spec["numbers"]) if spec.get("numbers") else None
+        spec.setdefault("defaults_version", 1)
         fitted = data["preprocess"]
         preprocess = TableEncoder.from_json(fitted) if "table" in fitted else Preprocess.from_json(fitted)
         return cls(

@@ -27,6 +27,7 @@ from sparkdl.data.io.arrow import (
 from sparkdl.data.shards.records import common_type, record
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.columns import TableColumn, check_sources, column_of, record_type
+from sparkdl.data.tabular.identifiers import declare_integer_categories
 from sparkdl.errors import DataError
 
 __all__ = ["Field", "Packing", "Shape", "aligned", "check_columns", "resolve"]
@@ -208,12 +209,12 @@ def _resolve_features(spec: DataSpec, schema: pa.Schema) -> Field:
     if scoring_numbers and spec.numbers is None and all(is_number(k) or is_text(k) or k == pa.null() for k in kinds):
         return _resolve_scalars(spec, kinds)
     if spec.image == "none" and (spec.columns or not (_is_array(kinds) or all(map(is_number, kinds)))):
-        return _resolve_tabular(spec, kinds)
+        return _resolve_tabular(declare_integer_categories(spec, schema), kinds)
     if spec.numbers is not None:
         if not all(map(is_number, kinds)):
             rule = 'data.numbers and the default model, "tabular", need one column per feature'
             raise _build_type_error(spec.features[0], schema, rule, "Choose another model, such as mlp.")
-        return _resolve_tabular(spec, kinds)
+        return _resolve_tabular(declare_integer_categories(spec, schema), kinds)
     if all(map(is_number, kinds)):
         return _resolve_scalars(spec, kinds)
     if spec.image != "none":

@@ -6,10 +6,12 @@ import os
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from sparkdl.api.sources import Master, spooled
 from sparkdl.api.training.resume import Start
+from sparkdl.api.training.text import refine_spec
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import DataSpec, Placement
 
@@ -31,6 +33,7 @@ class ShardCache:
         start: The initial weights, whose classes and feature scaling are reused.
         workers: Number of workers per trial.
         master: The local backend, "threads" or "processes".
+        detect_text: Whether new models detect free text and sparse vector columns.
     """
 
     def __init__(
@@ -41,10 +44,13 @@ class ShardCache:
         start: Start | None = None,
         workers: int = 1,
         master: Master = "threads",
+        *,
+        detect_text: bool = False,
     ) -> None:
         self.data, self.held_out, self.workers = data, valid is not None, workers
         self._options: dict[str, Any] = {"valid": valid, "workers": workers, "master": master}
         self._classes, self._start = classes, start or Start({})
+        self._options["refine"] = partial(refine_spec, infer=detect_text and self._start.is_fresh)
         self._cache: list[tuple[Any, tuple[Backend, Shards]]] = []
         self._stack, self._lock = ExitStack(), threading.Lock()
 

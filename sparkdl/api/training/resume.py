@@ -16,7 +16,7 @@ import numpy as np
 from sparkdl.api._filesystem import locate
 from sparkdl.api.model import described
 from sparkdl.api.training import finetune
-from sparkdl.api.training.presets import find_legacy_target_scale
+from sparkdl.api.training.presets import find_legacy_target_scale, inherit_defaults
 from sparkdl.api.training.text import list_tuned_encoders
 from sparkdl.backends import Backend
 from sparkdl.config.settings import Settings, differences, settings_of
@@ -134,7 +134,7 @@ class Start:
                     "weights.safetensors file instead of its folder."
                 )
         kept = replace(spec, **{name: getattr(self.known.spec, name) for name in SCALING}, **self._get_target_scaling())
-        known = self.known.preprocess
+        kept, known = inherit_defaults(kept, self.known.spec), self.known.preprocess
         return replace(kept, columns=known.continued(spec), numbers=None) if isinstance(known, TableEncoder) else kept
 
     def _get_target_scaling(self) -> dict[str, Any]:

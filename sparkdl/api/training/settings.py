@@ -135,7 +135,7 @@ class FitSettings:
         if self.recipe is not None:
             chosen, net = apply_preset(self.recipe, info, chosen, known)
             chosen = self._apply_defaults(chosen)
-            metrics = self.recipe.metrics(metrics, chosen.loss)
+            metrics = self.recipe.metrics(metrics, chosen.loss, version=info.spec.defaults_version)
         elif list_tuned_encoders(info):
             chosen = self._apply_defaults(finetune.complete(_build_network(cast(Any, net), info, 1), info, self._given))
         loss, optimizer, schedule, training, callbacks = chosen

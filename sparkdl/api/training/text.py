@@ -51,7 +51,7 @@ def refine_spec(
     """
     is_array = spec.shape or spec.standardize or spec.mean or spec.scale != 1.0 or spec.image != "none"
     undeclared = [name for name in spec.features if name not in spec.columns]
-    if infer and not is_array and (kinds := detect(undeclared, spec.missing)):
+    if infer and spec.defaults_version > 1 and not is_array and (kinds := detect(undeclared, spec.missing)):
         spec = replace(spec, columns={**spec.columns, **kinds})
     if not choose_holdout or not spec.valid_fraction or not _uses_text_preset(spec):
         return spec

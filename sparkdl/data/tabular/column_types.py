@@ -70,12 +70,15 @@ class Number(Kind):
             quantile bin plus a fraction, or -1 if missing; tabular networks learn an embedding per bin.
         bins: Number of quantile bins.
         decimal: Decimal mark of numbers given as strings. With ",", dots separate thousands, as in 1.234,5.
+        adaptive: Treat `bins` as an upper bound. A column gets a bin per value if its values repeat often, and at most
+            32 bins otherwise.
     """
 
     missing: Literal["median", "mean", "zero"] = "median"
     scale: Literal["standard", "quantile", "none", "bins"] = "standard"
     bins: int = field(default=256, metadata=COUNT)
     decimal: Literal[".", ","] = "."
+    adaptive: bool = field(default=False, kw_only=True)
 
 
 @dataclass(frozen=True)
@@ -130,10 +133,13 @@ class Time(Kind):
         parts: Any of "minute", "hour", "weekday", "monthday", "yearday" and "month".
         zone: Time zone to convert to, in any form that Spark accepts. Defaults to the zone of the training data, and is
             saved with the model. Naive timestamps are used as they are.
+        trend: Add the time's rank among the training rows, so that years differ. Times outside the training period get
+            the rank of its nearest end. By default, it is added unless `parts` is customized.
     """
 
     parts: tuple[str, ...] = ("hour", "weekday", "yearday")
     zone: str = ""
+    trend: bool | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -35,6 +35,7 @@ from sparkdl.limits import MAX_VOCABULARY_BYTES
 __all__ = ["Preparation", "TableEncoder", "match_model"]
 
 VOCABULARY_BYTES = MAX_VOCABULARY_BYTES
+MANY_VALUES = 100  # `DataSpec.min_category_count` applies to columns with more distinct values
 
 
 @dataclass(frozen=True, eq=False)
@@ -50,13 +51,21 @@ class TableEncoder:
     grows: bool = False
 
     @classmethod
-    def fit(cls, columns: Sequence[TableColumn], stats: TableStats, known: TableEncoder | None = None) -> TableEncoder:
+    def fit(
+        cls,
+        columns: Sequence[TableColumn],
+        stats: TableStats,
+        known: TableEncoder | None = None,
+        *,
+        spec: DataSpec | None = None,
+    ) -> TableEncoder:
         """Fit the scaling and vocabularies.
 
         Args:
             columns: The feature columns.
             stats: Statistics of the training rows.
             known: Encoder of a model that is being fine-tuned. Its scaling is kept and its vocabularies are extended.
+            spec: Supplies the defaults for rare categories and time trends.
 
         Raises:
             DataError: If a column's type has changed, or the vocabularies exceed the size limit.
@@ -68,7 +77,7 @@ class TableEncoder:
         for i, column in enumerate(columns):
             previous = None if known is None else known.features[i]
             if isinstance(column.kind, Category):
-                features.append(CategoryFeature(column, _fit_vocabulary(column, stats, previous)))
+                features.append(CategoryFeature(column, _fit_vocabulary(column, stats, previous, spec)))
             elif previous is not None:
                 features.append(previous)
             elif column.is_variable:
@@ -79,7 +88,8 @@ class TableEncoder:
                 (m,), (s,) = stats.steps[column.name].mean_std()
                 features.append(StepsFeature(column, float(m), float(s) or 1.0))
             else:
-                features.append(TimeFeature(column))
+                legacy = spec is not None and spec.defaults_version == 1
+                features.append(TimeFeature.fit(column, stats.times[column.name].x[:, 0], legacy))
             number += isinstance(column.kind, Number)
         _check_size(features)
         return cls(tuple(features))
@@ -193,9 +203,14 @@ def match_model(packing: Packing, preprocess: Preparation | None) -> Packing:
     return replace(packing, features=replace(packing.features, table=table))
 
 
-def _fit_vocabulary(column: TableColumn, stats: TableStats, previous: Feature | None) -> Vocabulary | None:
+def _fit_vocabulary(
+    column: TableColumn, stats: TableStats, previous: Feature | None, spec: DataSpec | None
+) -> Vocabulary | None:
     kind = cast(Category, column.kind)
     if kind.hash:
         return None
     known = previous.vocabulary if isinstance(previous, CategoryFeature) else None
-    return Vocabulary.fit(stats.values(column.name), kind.min_count, kind.size, known)
+    counts, min_count = stats.values(column.name), kind.min_count
+    if spec is not None and (min_count, kind.size) == (1, 0) and len(counts) > MANY_VALUES:
+        min_count = spec.min_category_count
+    return Vocabulary.fit(counts, min_count, kind.size, known)

@@ -28,6 +28,7 @@ class TableStats:
     Attributes:
         rows: Number of training rows with positive weight.
         moments: Moments of the numeric columns.
+        times: Row sample of each time column, in microseconds.
         sample: Row sample of the numeric columns, for quantiles.
         steps: Moments of each sequence column, and of each frozen encoder's outputs.
         counts: Value counts of each categorical column.
@@ -40,6 +41,7 @@ class TableStats:
         self.rows = 0
         self.moments, self.sample = Moments(numbers), Sample(numbers)
         self.steps: dict[str, Moments] = {}
+        self.times: dict[str, Sample] = {}
         self.counts: dict[str, Counts] = {}
         self.codes: dict[str, Counts] = {}
         self.missing: dict[str, int] = {}
@@ -84,6 +86,8 @@ class TableStats:
                 is_missing = stored == NO_TIME if isinstance(column.kind, Time) else np.isnan(stored)
             if isinstance(column.kind, Steps):
                 self.steps.setdefault(column.name, Moments(1)).add(stored.reshape(-1, 1), times=times)
+            if isinstance(column.kind, Time) and times > 0:
+                self.times.setdefault(column.name, Sample(1)).add(h[~is_missing], stored[~is_missing, None] * 1.0)
             empty = is_missing.all(axis=1) if is_missing.ndim > 1 else is_missing
             self.missing[column.name] = self.missing.get(column.name, 0) + times * int(np.count_nonzero(empty))
 
@@ -106,6 +110,8 @@ class TableStats:
         self.sample.merge(other.sample)
         for name, moments in other.steps.items():
             self.steps.setdefault(name, Moments(moments.columns)).merge(moments)
+        for name, sample in other.times.items():
+            self.times.setdefault(name, Sample(1)).merge(sample)
         for mine, theirs in ((self.counts, other.counts), (self.codes, other.codes)):
             for name, counts in theirs.items():
                 mine.setdefault(name, Counts()).merge(counts)
@@ -119,6 +125,7 @@ class TableStats:
             "moments": self.moments.to_json(),
             "sample": self.sample.to_json(),
             "steps": {name: moments.to_json() for name, moments in self.steps.items()},
+            "times": {name: sample.to_json() for name, sample in self.times.items()},
             "counts": {name: counts.to_json() for name, counts in self.counts.items()},
             "codes": {name: counts.to_json() for name, counts in self.codes.items()},
             "missing": self.missing,
@@ -133,6 +140,7 @@ class TableStats:
         new.rows, new.missing = data["rows"], dict(data["missing"])
         new.moments, new.sample = Moments.from_json(data["moments"]), Sample.from_json(data["sample"])
         new.steps = {name: Moments.from_json(moments) for name, moments in data["steps"].items()}
+        new.times = {name: Sample.from_json(sample) for name, sample in data["times"].items()}
         new.counts, new.codes = (
             {name: Counts.from_json(counts) for name, counts in data[key].items()} for key in ("counts", "codes")
         )
