@@ -28,6 +28,7 @@ from sparkdl.data.schema import check_columns
 from sparkdl.data.spark.columns import named_column
 from sparkdl.data.spark.files import read_files
 from sparkdl.data.tabular.column_types import infer, kind_to_json
+from sparkdl.data.text.detection import detect_kind
 from sparkdl.errors import DataError
 from sparkdl.versions import to_arrow, tomllib
 
@@ -149,6 +150,8 @@ def _is_unnamed(column: str) -> bool:
 
 def _infer_column_type(name: str, values: pa.ChunkedArray, *, alone: bool) -> dict[str, Any] | None:
     """Return a column's entry for [data.columns], or None if the column cannot be a feature."""
+    if detected := detect_kind(values):
+        return {"kind": kind_to_json(detected)["kind"]}
     dtype = plain(values.type)
     if alone and is_vector(dtype):
         return {"kind": "array"}

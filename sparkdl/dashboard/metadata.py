@@ -38,7 +38,7 @@ def _describe_data(info: DataInfo) -> dict[str, Any]:
     names, classes = info.spec.features, () if info.labels is None else info.labels.classes
     counts = info.class_counts or ()
     return {
-        "label": info.spec.label,
+        "label": info.spec.label_name,
         "features": [*names[:MAX_NAMES]],
         "features_in_all": len(names),
         "training_rows": info.train_rows,

@@ -64,7 +64,7 @@ def report_of(scorer: Scorer, history: History, record: Mapping[str, Any] | None
     """Build the report of one model. See `TrainedModel.report`."""
     if record is None:
         about = describe_fit(scorer.model, scorer.data, {})
-        record = record_from_history(scorer.data.spec.label or "", history, about)
+        record = record_from_history(scorer.data.spec.label_name, history, about)
     if data is not None:
         table = sampled(scorer, data)
         record = {**record, "evaluation": judged(scorer, table) | {"importance": _compute_importance(scorer, table)}}
@@ -75,7 +75,8 @@ def _compute_importance(scorer: Scorer, table: pa.Table) -> dict[str, Any] | Non
     """Compute permutation feature importance, or return None for non-tabular inputs such as images."""
     columns, repeats = max(len(scorer.data.spec.features), math.prod(scorer.data.shape)), 3
     rows = min(table.num_rows, IMPORTANCE_ROW_BUDGET // (columns * repeats))
-    if rows < 1 or table.num_rows < 2:
+    lone_text = scorer.data.max_batch_rows and len(scorer.data.spec.features) == 1  # slow, and nothing to compare
+    if rows < 1 or table.num_rows < 2 or lone_text:
         return None
     try:
         importance = permutation_importance(scorer, table, None, repeats, rows, 0, 1)
