@@ -186,6 +186,10 @@ def _labels_or_ignored(rng: np.random.Generator, rows: int) -> nn.Array:
     return rng.integers(-1, 4, rows)
 
 
+def _counts(*shape: int) -> Callable[[np.random.Generator, int], nn.Array]:
+    return lambda rng, rows: rng.poisson(1.5, (rows, *shape)).astype(float)
+
+
 def _binary(*shape: int) -> Callable[[np.random.Generator, int], nn.Array]:
     return lambda rng, rows: rng.integers(0, 2, (rows, *shape))
 
@@ -696,6 +700,10 @@ LOSSES = [
     LossCase("mae", nn.MAE(), (3,), _values(3)),
     LossCase("huber", nn.Huber(), (3,), _values(3)),
     LossCase("huber-delta", nn.Huber(delta=0.3), (1,), _values()),
+    LossCase("quantile", nn.Quantile(), (3,), _values()),
+    LossCase("quantile-scaled", nn.Quantile(0.9, mean=1.0, std=2.0, offsets=(0.5,)), (1,), _values(1)),
+    LossCase("poisson", nn.Poisson(), (1,), _counts()),
+    LossCase("tweedie", nn.Tweedie(1.3, scale=(2.0, 0.5)), (2,), _counts(2)),
     LossCase("hinge", nn.Hinge(), (4,), _labels),
     LossCase("hinge-squared", nn.Hinge(margin=0.5, squared=True), (4,), _labels),
     LossCase("binary_hinge", nn.BinaryHinge(), (1,), _binary()),
@@ -891,6 +899,11 @@ METRICS = [
     MetricCase("confusion_matrix-logit", metrics.ConfusionMatrix(), _LOGIT, (1,), _binary()),
     MetricCase("auc", metrics.AUC(), _SOFTMAX, (2,), _binary()),
     MetricCase("auc-logit", metrics.AUC(bins=64), _LOGIT, (1,), _binary()),
+    MetricCase("recall_at_k", metrics.RecallAtK(2), _SOFTMAX, (4,), _labels),
+    MetricCase("rmse", metrics.RootMeanSquaredError(), _MSE, (2,), _values(2)),
+    MetricCase("pinball", metrics.Pinball(), nn.Quantile(0.9), (1,), _values()),
+    MetricCase("coverage", metrics.Coverage(), nn.Quantile(0.9), (1,), _counts()),
+    MetricCase("deviance", metrics.Deviance(), _MSE, (1,), _counts()),
     MetricCase("mse", metrics.MeanSquaredError(), _MSE, (1,), _values()),
     MetricCase("mse-image", metrics.MeanSquaredError(), nn.Huber(), (2, 3), _values(2, 3)),
     MetricCase("mse-logit", metrics.MeanSquaredError(), _LOGIT, (1,), _binary()),

@@ -130,7 +130,7 @@ def resolve(spec: DataSpec, schema: pa.Schema) -> Packing:
     """
     check_columns(spec.read_columns, schema.names)
     features = _resolve_features(spec, _add_entry_fields(spec, schema))
-    label = None if spec.label is None else _resolve_label(spec.label, spec.target, spec.dtype, schema)
+    label = None if spec.label is None else _resolve_targets(spec, schema)
     if spec.weight is not None and not is_number(plain(schema.field(spec.weight).type)):
         raise _build_type_error(
             spec.weight, schema, "a weight must be a number", "Cast it, or name another column in data.weight."
@@ -306,6 +306,26 @@ def _element_dtype(element: pa.DataType, training: str) -> str:
 
 def _max_float(dtype: str) -> float:
     return float(np.finfo(dtype).max)
+
+
+def _resolve_targets(spec: DataSpec, schema: pa.Schema) -> Field:
+    """Resolve one label column, several label columns, or a column of tag lists."""
+    names = spec.label_columns
+    kinds = [plain(schema.field(name).type) for name in names]
+    if spec.tags:
+        accepts, noun = (is_text, "strings") if isinstance(spec.tags[0], str) else (is_whole, "integers")
+        if not (is_list(kinds[0]) and (accepts(kinds[0].value_type) or kinds[0].value_type == pa.null())):
+            raise _build_type_error(names[0], schema, f"data.tags needs lists of {noun}", "Split or cast the column.")
+        return Field(names, "tags", "uint8", (len(spec.tags),))
+    if len(names) == 1:
+        if is_list(kinds[0]) and is_text(kinds[0].value_type):
+            raise _build_type_error(names[0], schema, 'lists of tags need the loss "binary_cross_entropy"')
+        return _resolve_label(names[0], spec.target, spec.dtype, schema)
+    for name, kind in zip(names, kinds, strict=True):
+        if not is_number(kind):
+            remedy = "Convert it to 0 and 1, or train a separate model for its classes."
+            raise _build_type_error(name, schema, "each of several labels must be a number or a boolean", remedy)
+    return Field(names, "scalars", "float64", (len(names),), largest=_max_float(spec.dtype))
 
 
 def _resolve_label(name: str, target: str, training: str, schema: pa.Schema) -> Field:

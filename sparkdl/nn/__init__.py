@@ -78,6 +78,7 @@ from sparkdl.nn.layout import Layout, Segment
 from sparkdl.nn.losses.basic import MAE, MSE, BinaryCrossEntropy, Huber, Loss, SoftmaxCrossEntropy
 from sparkdl.nn.losses.joint import Joint, Reconstruction
 from sparkdl.nn.losses.margin import BinaryHinge, Hinge, Triplet
+from sparkdl.nn.losses.regression import Poisson, Quantile, Tweedie
 from sparkdl.nn.losses.standardized import Standardized, gives_any_value, plain_loss, standardized
 from sparkdl.nn.losses.vector import CosineDistance, KLDivergence
 from sparkdl.nn.model import Model, Sums
@@ -182,8 +183,10 @@ __all__ = [
     "Parameter",
     "Params",
     "Permute",
+    "Poisson",
     "PositionalEncoding",
     "Power",
+    "Quantile",
     "RMSNorm",
     "RandomNormal",
     "ReLU",
@@ -211,6 +214,7 @@ __all__ = [
     "TextEncoder",
     "TransformerBlock",
     "Triplet",
+    "Tweedie",
     "UpSample2D",
     "VisionTransformer",
     "ZeroPad2D",

@@ -45,7 +45,7 @@ from sparkdl.nn.layers import (
     tokens,
     transformer,
 )
-from sparkdl.nn.losses import basic, joint, margin, standardized, vector
+from sparkdl.nn.losses import basic, joint, margin, regression, standardized, vector
 from sparkdl.nn.losses.basic import Loss
 
 __all__ = ["INITIALIZERS", "LAYERS", "LOSSES", "PARTS", "decode_layer", "decode_loss", "encode"]
@@ -149,6 +149,9 @@ LOSSES: dict[str, type[Loss]] = _by_kind(
     margin.Hinge,
     margin.Triplet,
     batch_ensemble.MemberMean,
+    regression.Poisson,
+    regression.Quantile,
+    regression.Tweedie,
     standardized.Standardized,
     vector.CosineDistance,
     vector.KLDivergence,

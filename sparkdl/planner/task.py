@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from sparkdl.api.sources import spooled
 from sparkdl.api.training.settings import FitSettings
+from sparkdl.api.training.targets import resolve_targets
 from sparkdl.api.training.text import refine_spec
 from sparkdl.config import Config
 from sparkdl.data import DataInfo, DataSpec, LabelMap, Preprocess
@@ -29,8 +31,12 @@ def planned_task(config: Config, data: Any = None) -> Task:
     """
     settings = config.training
     loss, optimizer, schedule = map(config.chosen, ("loss", "optimizer", "schedule"))
+    spec, rows = config.data.spec, config.data.train if data is None else data
+    if rows is not None and config.data.classes is None and config.data.synthetic is None:
+        with suppress(DataError):  # unreadable data is reported below, with advice for planning
+            spec, loss = resolve_targets(rows, spec, loss)
     fit_settings = FitSettings(config.model, loss, optimizer, schedule, settings.settings, settings.metrics)
-    spec = fit_settings.spec(config.data.spec, config.data.valid is not None)
+    spec = fit_settings.spec(spec, config.data.valid is not None)
     info = None if fit_settings.recipe else _info_from_config(config, spec)
     return fit_settings.task(info or _info_from_data(config, spec, data, fit_settings.detects_text), 1)[0]
 

@@ -19,8 +19,10 @@ from sparkdl.api.sources import Master, Refine, as_table, backend_of, spooled
 from sparkdl.api.training import finetune
 from sparkdl.api.training.display import FitDisplay
 from sparkdl.api.training.presets import TabularRecipe
+from sparkdl.api.training.quantiles import calibrate_quantiles
 from sparkdl.api.training.resume import CheckpointPlan, find_start, locked_folder
 from sparkdl.api.training.settings import Build, FitSettings, loss_for, named, resolve_callbacks, resolve_training
+from sparkdl.api.training.targets import resolve_targets
 from sparkdl.api.training.text import list_tuned_encoders, refine_spec
 from sparkdl.backends import Backend, Shards
 from sparkdl.compiled.blas import multiplying_alone
@@ -161,8 +163,8 @@ def fit(
     plan, freeze = _resolve_checkpoints(checkpoints), [freeze] if isinstance(freeze, str) else list(freeze)
     if classes is not None:
         classes = [label.item() if isinstance(label, np.generic) else label for label in classes]
-    display = FitDisplay(resolve_callbacks(callbacks), training, data_spec.label or "")
-    loss = loss_for(data_spec, loss)
+    display = FitDisplay(resolve_callbacks(callbacks), training, data_spec.label_name)
+    data_spec, loss = resolve_targets(data, data_spec, loss_for(data_spec, loss))
     config = FitSettings(net, loss, optimizer, schedule, training, metrics, display.callbacks, scale_lr)
     strategy = named("strategy", strategy) or Auto()
     check_compatibility(strategy, training, optimizer=config.chosen.optimizer, net=config.net)
@@ -193,7 +195,7 @@ def fit(
             del start  # frees the arrays read from the checkpoint
             Callbacks(callbacks).phase("starting the workers")
             trained = train_task(task, run, strategy, shards, shard_backend, callbacks, writer)
-            model = replace(trained, record=display.collector.kept())
+            model = replace(calibrate_quantiles(trained, task, shards, shard_backend), record=display.collector.kept())
     if not model.updates and run.stop_reason != INTERRUPTED:
         log.warning("nothing was trained: %s", run.stop_reason or f"all {run.epoch} epochs were already complete")
     if on_interrupt == "raise":

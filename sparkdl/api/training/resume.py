@@ -21,6 +21,7 @@ from sparkdl.api.training.text import list_tuned_encoders
 from sparkdl.backends import Backend
 from sparkdl.config.settings import Settings, differences, settings_of
 from sparkdl.data import DataInfo, DataSpec, LabelMap, Preparation, TableEncoder
+from sparkdl.data.tags import keep_tags
 from sparkdl.data.text.encoders import drop_tuned_weights, restore_encoders
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
@@ -124,6 +125,7 @@ class Start:
             return replace(spec, **UNSCALED_TARGETS)
         if self.known is None:
             return spec
+        spec = keep_tags(spec, self.known.spec)
         defaults = {f.name: f.default for f in fields(DataSpec)}
         for name in SCALING:
             old, new = getattr(self.known.spec, name), getattr(spec, name)

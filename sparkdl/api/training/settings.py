@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import math
 import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -21,6 +20,7 @@ from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.inputs import Inputs
 from sparkdl.nn import MSE, Graph, Layer, Loss, Model, Sequential, TableEmbedding, gives_any_value, standardized
+from sparkdl.nn.losses.standardized import can_standardize, count_outputs
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import AdamW, Cosine, Optimizer, Schedule, WarmUp
 from sparkdl.train import Callback, Metric, MetricSet, Task, Training, default_metrics
@@ -211,12 +211,12 @@ def _build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo
     Raises:
         ConfigError: If the network, loss or metrics do not fit the data.
     """
-    outputs = len(info.labels.classes) if info.labels is not None else math.prod(info.target_shape)
+    outputs = len(info.labels.classes) if info.labels is not None else count_outputs(loss, info.target_shape)
     try:
         loss = loss if info.labels is None else loss.for_classes(info.labels.classes, info.class_counts)
         built = _build_network(net, info, outputs)
         check_inputs_are_read(built, info)
-        if info.target_scale is not None and loss.of_errors and gives_any_value(built):
+        if info.target_scale is not None and can_standardize(loss) and gives_any_value(built):
             loss = standardized(loss, *info.target_scale)
         else:
             info = replace(info, target_scale=None)

@@ -99,7 +99,7 @@ def assign_roles(spec: DataSpec, info: DataInfo | None) -> dict[str, Role]:
             roles[name] = "text"
     if encoder is not None:
         roles |= {c.name: "text" for c in encoder.columns if c.source == "text" and isinstance(c.kind, Category)}
-    if spec.label is not None and info is not None and info.labels is not None and info.labels.type is str:
+    if isinstance(spec.label, str) and info is not None and info.labels is not None and info.labels.type is str:
         roles[spec.label] = "text"
     return roles | dict.fromkeys(spec.text, "text")
 

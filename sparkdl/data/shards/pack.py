@@ -21,6 +21,7 @@ from sparkdl.data.stats.invalid_rows import Findings
 from sparkdl.data.tabular.columns import record_type
 from sparkdl.data.tabular.entries import as_columns
 from sparkdl.data.tabular.records import Coded, records
+from sparkdl.data.tags import encode_tags
 from sparkdl.data.text.values import max_batch_rows, pack_payloads
 from sparkdl.errors import DataError
 
@@ -180,7 +181,9 @@ class _Packer:
         return self._assemble(piece, np.ascontiguousarray(x), y, w)
 
     def _read_target(self, piece: pa.RecordBatch, problems: Findings) -> pa.Array:
-        if self.label.kind not in ("list", "vector"):
+        if self.label.kind == "tags":
+            return _to_fixed_binary(encode_tags(piece, self.label.name, self.spec.tags, problems))
+        if self.label.kind not in ("list", "vector", "scalars"):
             return scalar(self.label, piece, problems)
         y, self.label = matrix(self.label, piece, problems)
         return _to_fixed_binary(y)

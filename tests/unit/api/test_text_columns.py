@@ -1,0 +1,168 @@
+"""Training on text and image columns without Spark and without downloads."""
+
+import shutil
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import sparkdl
+from sparkdl import nn, optim, pretrained, tuning
+from sparkdl.data import Category, Image, Text
+from sparkdl.errors import ConfigError, DataError, ModelFormatError
+from sparkdl.strategies import AllReduce, ModelAveraging, ModelParallel, ParameterServer
+from tests.support.pretrained import GOLDEN, make_images
+from tests.support.spark_processes import ROOT
+
+TRAIN, TEST = (pd.read_parquet(ROOT / "data" / "banking" / f"{part}.parquet") for part in ("train", "test"))
+FEW = TRAIN[:64].assign(amount=np.arange(64.0), shop=list("abcd") * 16)
+SMALL = Text(hash=1 << 13, dim=16)
+KINDS = {"ngrams": SMALL} | {tune: Text(GOLDEN / "bert", tune) for tune in ("frozen", "lora", "full")}
+MIXED = ("amount", "text", "shop")
+
+
+def fit(kind, rows=FEW, net="tabular", features=("text",), epochs=1, training=(), **options):
+    spec = sparkdl.DataSpec(features, "intent", columns={"text": kind} if kind else {})
+    return sparkdl.fit(rows, net, spec, training={"epochs": epochs, **dict(training)}, **{"workers": 1} | options)
+
+
+def test_free_text_is_detected_and_learned_with_default_settings():
+    model = fit(None, TRAIN, epochs=2)
+    assert model.data.preprocess.kinds == {"text": Text()}
+    assert model.evaluate(TEST, 1)["accuracy"] > 0.93
+
+
+@pytest.mark.parametrize("net", ["tabular", "mlp"])
+def test_text_and_other_columns_both_contribute(net):
+    rows = TRAIN.assign(shop=np.resize(["a", "b"], len(TRAIN)))
+    rows["intent"] = (rows.intent < "f").astype(str) + rows.shop
+    model = fit(SMALL, rows[200:], net, ("shop", "text"), epochs=5)
+    assert model.evaluate(rows[:200], 1)["accuracy"] > 0.9
+    assert all(mean > 0.5 for _, mean, _ in model.importance(rows[:200], repeats=1, workers=1).rows())
+
+
+def test_a_model_that_read_text_as_categories_keeps_doing_so(tmp_path):
+    fit(Category()).save(tmp_path / "old")
+    assert fit(None, weights=tmp_path / "old").data.preprocess.kinds == {"text": Category()}
+
+
+@pytest.mark.parametrize("name", ["ngrams", "frozen", "full"])
+def test_blank_text_is_missing_and_long_text_is_truncated_and_counted(name, caplog):
+    texts = [None, "", " \n", "good " * 8 + "card", "good " * 10**5, "bad card"]
+    kind = Text(KINDS[name].encoder, KINDS[name].tune, max_length=6, hash=64)
+    rows = pd.DataFrame({"text": texts, "intent": list("aaabbc")})
+    model = fit(kind, rows, valid=rows)
+    assert "2 of 3 training texts are too long" in caplog.text
+    p = model.predict(rows)
+    np.testing.assert_allclose(p, p[[0, 0, 0, 3, 3, 5]], atol=1e-5)
+    assert len(np.unique(p[[0, 3, 5]], axis=0)) == 3
+    one_by_one = [model.predict({"text": [text]})[0] for text in [np.nan, *texts[1:]]]
+    np.testing.assert_allclose(one_by_one, p, atol=1e-5)
+
+
+@pytest.mark.parametrize("tune", ["frozen", "lora", "full"])
+def test_saved_model_predicts_and_trains_without_the_original_encoder(tune, tmp_path):
+    source = shutil.copytree(GOLDEN / "bert", tmp_path / "bert")
+    kind, revision = Text(source, tune), pretrained.load(source).revision
+    model = fit(kind, features=MIXED)
+    model.save(tmp_path / "model")
+    shutil.rmtree(source)
+    loaded = sparkdl.load(tmp_path / "model")
+    assert loaded.data.encoders["text"].revision == revision
+    np.testing.assert_array_equal(loaded.predict(FEW), model.predict(FEW))
+    again = fit(kind, features=MIXED, weights=tmp_path / "model", optimizer=optim.SGD(1e-12))
+    np.testing.assert_allclose(again.predict(FEW), model.predict(FEW), atol=1e-5)
+    (tmp_path / "model" / "encoders.safetensors").write_bytes(b"partial")
+    with pytest.raises(ModelFormatError, match="missing or incomplete"):
+        sparkdl.load(tmp_path / "model")
+
+
+def test_frozen_encoder_runs_once_per_row(monkeypatch):
+    counts, embed = [], pretrained.Encoder.embed
+    monkeypatch.setattr(pretrained.Encoder, "embed", lambda self, x: counts.append(len(x)) or embed(self, x))
+    fit(KINDS["frozen"], epochs=3)
+    assert sum(counts) == len(FEW)
+
+
+@pytest.mark.parametrize("name", KINDS)
+def test_resumed_fit_equals_an_uninterrupted_one(name, tmp_path):
+    options = {"kind": KINDS[name], "schedule": optim.ConstantRate()}
+    fit(**options, checkpoints=tmp_path)
+    resumed, whole = fit(**options, epochs=2, checkpoints=tmp_path), fit(**options, epochs=2)
+    assert 2 * resumed.updates == whole.updates
+    np.testing.assert_array_equal(resumed.predict(FEW), whole.predict(FEW))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"strategy": AllReduce()},
+        {"strategy": AllReduce(shard_tables=True)},
+        {"strategy": ParameterServer("bsp")},
+        {"strategy": ModelAveraging(1)},
+        {"strategy": ModelParallel(2)},
+        {"training": {"virtual_workers": 4}},
+    ],
+    ids=["tree", "allreduce", "sharded", "server", "averaging", "pipeline", "virtual"],
+)
+def test_two_workers_match_dense_updates_on_one(options):
+    def build(shape, classes):
+        nodes = [nn.Node("bag", "text", nn.EmbeddingBag(SMALL.hash, 16))]
+        return nn.Sequential([nn.Graph(nodes, ["bag", "amount"], shape.parts), nn.Dense(classes)])
+
+    common = {
+        "net": build,
+        "features": ("amount", "text"),
+        "optimizer": optim.SGD(0.5),
+        "rows": TRAIN[:65].assign(amount=1),
+    }
+    expected = fit(SMALL, **common, training={"embedding_updates": "dense"})
+    np.testing.assert_allclose(fit(SMALL, **common, workers=2, **options).params, expected.params, atol=1e-6)
+
+
+@pytest.mark.parametrize("tune", ["frozen", "full"])
+def test_images_of_any_size_are_learned_and_corrupt_ones_reported(tune):
+    rows = pd.DataFrame({"text": [*make_images(), None] * 10, "intent": list("abcd") * 10})
+    model = fit(Image(GOLDEN / "resnet", tune), rows, epochs=8 if tune == "frozen" else 1)
+    assert model.predict_labels(rows[:4]).tolist() == list("abcd")
+    corrupt = {"text": [b"junk", rows.text[1]]}
+    assert model.tolerant().predict_labels(corrupt).tolist() == [None, "b"]
+    with pytest.raises(DataError, match="not an image"):
+        model.predict(corrupt)
+
+
+@pytest.mark.parametrize(
+    ("kind", "message"),
+    [
+        (Text(GOLDEN / "resnet"), "encodes image data"),
+        (Image(GOLDEN / "resnet", "lora"), "needs a transformer"),
+        (Text(GOLDEN), "config.json"),
+        ({"kind": "text", "tune": "full"}, "Name one in encoder"),
+        ("image", "needs an encoder"),
+    ],
+)
+def test_unusable_encoder_is_reported_before_the_data_is_opened(kind, message, tmp_path):
+    with pytest.raises(ConfigError, match=message):
+        fit(kind, tmp_path / "absent.parquet")
+
+
+def test_unsupported_network_and_onnx_export_are_rejected(tmp_path):
+    with pytest.raises(ConfigError, match="cannot read column 'text'"):
+        fit(SMALL, net="dlrm", features=MIXED)
+    with pytest.raises(ValueError, match="no ONNX equivalent"):
+        fit(SMALL).save_onnx(tmp_path / "model.onnx")
+
+
+def test_report_shows_misclassified_texts(tmp_path):
+    rows = FEW.assign(text="where is my parcel")
+    fit(SMALL, features=MIXED).report(rows).save(tmp_path / "report.html")
+    assert "where is my parcel" in (tmp_path / "report.html").read_text(encoding="utf-8")
+
+
+@pytest.mark.parametrize("name", ["ngrams", "lora"])
+def test_ensemble_of_text_models_survives_saving(name, tmp_path):
+    spec = sparkdl.DataSpec("text", "intent", columns={"text": KINDS[name]})
+    model = tuning.fit_ensemble(FEW, "tabular", spec, 2, training={"epochs": 1}, slots=1)
+    model.save(tmp_path / "model")
+    np.testing.assert_array_equal(sparkdl.load(tmp_path / "model").predict(FEW), model.predict(FEW))
