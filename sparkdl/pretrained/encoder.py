@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Literal
 
 import numpy as np
+from safetensors.numpy import save
 
 from sparkdl import nn
 from sparkdl._compat import check_format_version
@@ -27,7 +28,7 @@ from sparkdl.pretrained.tokenizer import Tokenizer
 from sparkdl.pretrained.weights import merge_adapters, to_transformers
 from sparkdl.storage.filesystems import open_files
 from sparkdl.storage.folders import publish_folder
-from sparkdl.storage.tensors import pack, under
+from sparkdl.storage.tensors import under
 
 __all__ = ["CONFIG", "Encoder"]
 
@@ -194,7 +195,7 @@ class Encoder:
         if isinstance(self.processor, Tokenizer):
             contents["tokenizer.json"] = self.processor.definition.encode()
         tensors = {**to_transformers(self._float_weights(), self.links), **self.pooler}
-        publish_folder(files, path, contents | {WEIGHTS: pack(tensors, metadata={"format": "pt"})}, overwrite)
+        publish_folder(files, path, contents | {WEIGHTS: save(tensors, metadata={"format": "pt"})}, overwrite)
 
     def to_tensors(self) -> dict[str, Array]:
         """Return the whole encoder as named arrays, to be stored in a safetensors file."""

@@ -41,7 +41,9 @@ def to_transformers(weights: Mapping[str, Array], links: Iterable[TensorLink]) -
         value = weights[name][1:] if name == TOKEN_TABLE else weights[name]
         value = value.reshape(shape or value.shape)
         value = value.transpose(np.argsort(axes).tolist()) if axes else value
-        tensors.update(zip(sources, np.split(value, len(sources)), strict=True))
+        tensors.update(zip(sources, np.split(np.ascontiguousarray(value), len(sources)), strict=True))
+        if name.endswith("/var"):  # PyTorch's BatchNorm also stores a step count
+            tensors[sources[0].replace("running_var", "num_batches_tracked")] = np.zeros((), np.int64)
     return tensors
 
 

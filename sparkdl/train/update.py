@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -60,11 +60,13 @@ class OwnSlice:
         where: Position of the range in the flat parameter vector.
         segments: Parameters within the range, with offsets relative to its start.
         norm: Computes the global gradient norm from this worker's range of the gradient.
+        step: Called with the mean gradient and the learning rate, in place of the optimizer's step on `where`.
     """
 
     where: slice
     segments: Sequence[Segment]
     norm: Callable[[Array], float]
+    step: Callable[[Array, float], None] | None = field(default=None, kw_only=True)
 
 
 def apply_update(
@@ -94,7 +96,10 @@ def apply_update(
         mean = sums.mean() if mean is None else mean
         grad_norm = task.training.clip.apply(mean, own.norm)
         if is_usable(task, run, sums.loss, grad_norm):
-            task.optimizer.step(run.params[own.where], mean, run.opt_state, lr, own.segments)
+            if own.step is None:
+                task.optimizer.step(run.params[own.where], mean, run.opt_state, lr, own.segments)
+            else:
+                own.step(mean, lr)
             if sums.buffers.size:
                 np.divide(sums.buffers, sums.rows, out=run.params[sums.trainable :])
     run.step += 1

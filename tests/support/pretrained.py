@@ -53,8 +53,8 @@ def _build_image_model(kind: str) -> tuple[Any, Any]:
     if kind == "vit":
         config = hf.ViTConfig(image_size=16, patch_size=4, **SIZES)
         return hf.ViTForImageClassification(config), hf.ViTImageProcessorPil(size={"height": 16, "width": 16})
-    block = "basic" if kind == "resnet" else "bottleneck"
-    config = hf.ResNetConfig(embedding_size=8, hidden_sizes=[8, 16], depths=[2, 1], layer_type=block)
+    block, widths = ("basic", [8, 16]) if kind == "resnet" else ("bottleneck", [32, 48])
+    config = hf.ResNetConfig(embedding_size=8, hidden_sizes=widths, depths=[2, 1], layer_type=block)
     processor = hf.ConvNextImageProcessorPil(size={"shortest_edge": 16}, image_mean=[0.3, 0.4, 0.5])
     return hf.ResNetForImageClassification(config), processor
 

@@ -55,6 +55,7 @@ def hub(folder, tmp_path, monkeypatch):
         monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
         monkeypatch.setattr(constants, "ENDPOINT", url)
         monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", True)
+        monkeypatch.setattr(constants, "HF_HUB_DISABLE_TELEMETRY", True)
         for name in ("HF_HUB_CACHE", "HF_ASSETS_CACHE"):
             monkeypatch.setattr(constants, name, str(tmp_path / name))
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
