@@ -1,4 +1,4 @@
-"""The two sides of `cifar.py`: a training of ResNet-20 each, on the same minibatches from the same first weights."""
+"""Train ResNet-20 with sparkdl and with PyTorch, on the same minibatches and initial weights."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ MOMENTUM, DECAY = 0.9, 1e-4
 
 @dataclass(frozen=True)
 class Run:
-    """What is trained: `rows` of the folder `data`, for so many epochs."""
+    """Configuration of one training run on the first `rows` images in the folder `data`."""
 
     data: Path
     rows: int
@@ -48,7 +48,7 @@ class Run:
     seed: int
 
     def table(self, part: str) -> pa.Table:
-        """The rows of a part, for training the first ones."""
+        """Read a split. The training split is truncated to `rows`."""
         table = pq.read_table(self.data / f"{part}.parquet", columns=["image", "label"])
         return table.slice(0, self.rows) if part == "train" else table
 
@@ -59,7 +59,7 @@ class Run:
 
 
 def ours(run: Run) -> tuple[float, float]:
-    """Test accuracy, and the seconds that training took once the images were decoded."""
+    """Train with sparkdl. Return the test accuracy and the training seconds, excluding image decoding."""
     started: list[float] = []
     model = fit(
         run.table("train"),
@@ -76,7 +76,7 @@ def ours(run: Run) -> tuple[float, float]:
 
 
 def rival(run: Run) -> tuple[float, float]:
-    """The same by torch, whose net, gradients, optimizer and normalisation they are."""
+    """Train with PyTorch's layers and optimizer. Return the test accuracy and the training seconds."""
     import torch
 
     net = _net(run.seed)
@@ -107,7 +107,7 @@ def rival(run: Run) -> tuple[float, float]:
 
 
 def _net(seed: int) -> Any:
-    """torch's ResNet-20 with the first weights of ours, and its channels last, in which it is faster."""
+    """Build PyTorch's ResNet-20 with sparkdl's initial weights, in the faster channels-last format."""
     import torch
     from _nets import t_zoo_resnet20
 
@@ -122,7 +122,7 @@ def _net(seed: int) -> Any:
 
 
 def _images(x: Any) -> Any:
-    """x (N, H, W, C) as torch has images, without a copy."""
+    """View x (N, H, W, C) as a PyTorch image tensor, without a copy."""
     import torch
 
     return torch.from_numpy(x).permute(0, 3, 1, 2)

@@ -1,4 +1,4 @@
-"""The modes that bench/modes.py compares, with the settings of each."""
+"""The strategies that bench/modes.py compares, and their hyperparameters."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from sparkdl.strategies import (
 __all__ = ["LR", "MODES", "TOLERANCE", "Mode"]
 
 LR, MOMENTUM = 0.2, 0.9
-TOLERANCE = {  # points of test accuracy below serial that each family is allowed
+TOLERANCE = {  # allowed drop from the serial test accuracy, in points, by strategy family
     "consistent": 0.2,
     "compressed": 0.5,
     "averaging": 0.5,
@@ -31,7 +31,7 @@ TOLERANCE = {  # points of test accuracy below serial that each family is allowe
 
 @dataclass(frozen=True)
 class Mode:
-    """One row of the table. `lr` and `momentum` are those of SGD; `settings` those in which it is measured."""
+    """A strategy, its SGD `lr` and `momentum`, and the cluster `settings` in which it is measured."""
 
     name: str
     family: str

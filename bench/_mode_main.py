@@ -1,4 +1,4 @@
-"""The course of bench/modes.py: the data, the modes in turn, the table and the goals."""
+"""Driver of bench/modes.py: loads the data, runs each strategy and reports the results."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ VALID_ROWS = 4000
 
 
 def run(args: argparse.Namespace) -> int:
-    """Measure what the options say and report; 1 where a mode failed."""
+    """Run the selected benchmarks and report them. Return exit status 1 if a strategy failed."""
     if args.from_json is not None:
         results, failed = read(args.from_json), []
     else:
-        results, failed = measured(args)
+        results, failed = measure_all(args)
     print("\n".join(goals(results)))
     if args.json is not None:
         args.json.write_text(json.dumps([asdict(result) for result in results], indent=1))
@@ -42,7 +42,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def read(paths: list[Path]) -> list[Result]:
-    """The results in these files, printed; where a mode stands in several, those of the last."""
+    """Load and print saved results. Later files override earlier ones."""
     rows = [Result(**row) for path in paths for row in json.loads(path.read_text())]
     results = list({(row.setting, row.mode): row for row in rows}.values())
     for setting in SETTINGS:
@@ -51,29 +51,29 @@ def read(paths: list[Path]) -> list[Result]:
     return results
 
 
-def measured(args: argparse.Namespace) -> tuple[list[Result], list[str]]:
-    """The results of all modes in all settings asked for, and the names of those that failed."""
+def measure_all(args: argparse.Namespace) -> tuple[list[Result], list[str]]:
+    """Run all selected strategies and settings. Return the results and the names of the failures."""
     bench = Bench(*load(args.data, args.rows), args.epochs, args.workers, args.pace, args.target)
     wanted = [m for m in MODES if not args.modes or any(name in m.name for name in args.modes)]
     print(f"{args.rows} rows, {args.epochs} epochs, {args.workers} workers", end="; ")
-    print(f"a gradient is made to last {args.pace * 1e3:g} ms; target: {args.target:.1%} of the validation rows")
+    print(f"each gradient is padded to {args.pace * 1e3:g} ms; target: {args.target:.1%} of the validation rows")
     results, failed = list[Result](), list[str]()
     for setting in args.setting:
         if setting == "b" and not can_throttle():
-            print("\n(b) left out: network namespaces need root, and the commands ip and tc")
+            print("\n(b) skipped: network namespaces need root, and the commands ip and tc")
             continue
-        for found in turn(bench, setting, [m for m in wanted if setting in m.settings]):
-            if isinstance(found, str):
-                failed.append(found)
+        for outcome in run_strategies(bench, setting, [m for m in wanted if setting in m.settings]):
+            if isinstance(outcome, str):
+                failed.append(outcome)
             else:
-                results.append(found)
+                results.append(outcome)
     return results, failed
 
 
-def turn(bench: Bench, setting: str, modes: list[Mode]) -> Iterator[Result | str]:
-    """Run and print one mode after the other; a name where it failed."""
+def run_strategies(bench: Bench, setting: str, modes: list[Mode]) -> Iterator[Result | str]:
+    """Run and print each strategy, yielding its result, or its name if it failed."""
     print(f"\n({setting}) {SETTINGS[setting]}\n{heading()}", flush=True)
-    with hosts_of(setting, bench.workers) as hosts:
+    with create_hosts(setting, bench.workers) as hosts:
         for mode in modes:
             try:
                 result = bench.run(setting, mode, hosts)
@@ -85,23 +85,23 @@ def turn(bench: Bench, setting: str, modes: list[Mode]) -> Iterator[Result | str
 
 
 def load(folder: Path, rows: int) -> tuple[pa.Table, pa.Table, pa.Table]:
-    """Training rows, validation rows and the test set."""
+    """Load the training, validation and test sets."""
     files = [folder / f"{part}.parquet" for part in ("train", "test")]
     missing = [str(file) for file in files if not file.is_file()]
     if missing:
-        raise SystemExit(f"MNIST is not there: {', '.join(missing)}. Name its folder with --data.")
+        raise SystemExit(f"MNIST files are missing: {', '.join(missing)}. Name its folder with --data.")
     table, test = (pq.read_table(file) for file in files)
     if not 0 < rows <= len(table) - VALID_ROWS:
         raise SystemExit(
-            f"--rows lies in [1, {len(table) - VALID_ROWS}], beside {VALID_ROWS} for validation; got {rows}"
+            f"--rows must be in [1, {len(table) - VALID_ROWS}], leaving {VALID_ROWS} for validation; got {rows}"
         )
     order = np.random.default_rng(0).permutation(len(table))
     return table.take(order[:rows]), table.take(order[-VALID_ROWS:]), test
 
 
 @contextmanager
-def hosts_of(setting: str, workers: int) -> Iterator[list[str]]:
-    """The namespaces that the workers of a setting are put into, if any."""
+def create_hosts(setting: str, workers: int) -> Iterator[list[str]]:
+    """Create the network namespaces for a setting's workers, if it needs any."""
     if setting == "a":
         yield []
         return

@@ -1,4 +1,4 @@
-"""The picture of bench/modes.py: accuracy against seconds, and the seconds to a target, on slow links."""
+"""Plots for bench/modes.py: accuracy over time, and time to target accuracy, on slow links."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ COLOURS = {
     "gossip": "#d98e04",
     "asynchronous": "#c8385a",
 }
-CURVES = {  # what is drawn, and how
+CURVES = {  # plotted strategies and their line styles
     "allreduce": "-",
     "allreduce, PowerSGD": "-",
     "averaging, period 8": "-",
@@ -30,7 +30,7 @@ CURVES = {  # what is drawn, and how
 
 
 def plot(results: list[Result], path: Path, target: float) -> None:
-    """Write the picture of setting (b) as a PNG."""
+    """Plot the results of setting (b) to a PNG file."""
     import matplotlib
 
     matplotlib.use("Agg")

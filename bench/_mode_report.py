@@ -1,4 +1,4 @@
-"""What bench/modes.py prints and draws of its results."""
+"""Text report of the results of bench/modes.py."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from _mode_run import Result
 
 __all__ = ["goals", "heading", "line"]
 
-FASTER, AT_LEAST = 2.0, 3  # so many modes so many times as fast as allreduce, on slow links
+FASTER, AT_LEAST = 2.0, 3  # target on slow links: this many strategies beat allreduce by this factor
 
 
 def heading() -> str:
-    """The names of the columns."""
+    """Format the header of the results table."""
     return (
         f"{'mode':28}{'test accuracy':>14}{'seconds':>9}{'to target':>11}{'MB a worker':>13}{'lr':>7}{'momentum':>10}  "
         "staleness (mean, most) or consensus"
@@ -19,7 +19,7 @@ def heading() -> str:
 
 
 def line(result: Result) -> str:
-    """One row of the table."""
+    """Format one result as a table row."""
     apart = ""
     if result.staleness is not None:
         apart = "{:.2f}, {}".format(*result.staleness)
@@ -32,7 +32,7 @@ def line(result: Result) -> str:
 
 
 def goals(results: list[Result]) -> list[str]:
-    """Whether accuracy and speed are what they should be, a line each."""
+    """Report whether each accuracy and speed target was met, one line per target."""
     lines = [""]
     serial = next((r.accuracy for r in results if r.mode == "serial"), None)
     for family, points in TOLERANCE.items() if serial is not None else ():

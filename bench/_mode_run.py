@@ -1,4 +1,4 @@
-"""One fit of bench/modes.py: what is trained, on what, and what is noted of it."""
+"""Run and measure one fit for bench/modes.py."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ BATCH, WARM_UP, SLOWER, RATE = 512, 40, 3, "100mbit"
 
 @dataclass
 class Result:
-    """What a fit came to; `curve` are (seconds, validation accuracy) by epoch."""
+    """Measurements of one fit. `curve` holds (seconds, validation accuracy) per epoch."""
 
     setting: str
     mode: str
@@ -50,8 +50,8 @@ class Result:
     curve: list[tuple[float, float]] = field(default_factory=list)
 
 
-class Watch(Callback):
-    """Notes when each epoch has ended, from the first update on, or from the start where a job makes many updates."""
+class EpochTimer(Callback):
+    """Records each epoch's end time, from the first update, or from the start if a job runs many updates."""
 
     def __init__(self, from_start: bool) -> None:
         self._from_start = from_start
@@ -70,7 +70,7 @@ class Watch(Callback):
 
 
 def to_target(curve: list[tuple[float, float]], target: float) -> float | None:
-    """Seconds until the accuracy, linear between the ends of epochs, first reaches the target."""
+    """Return the seconds to reach the target accuracy, interpolating linearly between epochs."""
     before = (0.0, 0.1)
     for seconds, accuracy in curve:
         if accuracy >= target:
@@ -82,7 +82,7 @@ def to_target(curve: list[tuple[float, float]], target: float) -> float | None:
 
 @dataclass(frozen=True)
 class Bench:
-    """The data and what the options say."""
+    """The data and command-line options shared by all fits."""
 
     train: pa.Table
     valid: pa.Table
@@ -93,12 +93,12 @@ class Bench:
     target: float
 
     def run(self, setting: str, mode: Mode, hosts: list[str]) -> Result:
-        """One fit."""
+        """Train with one strategy and return the measurements."""
         peers = isinstance(mode.strategy, PeerStrategy) and getattr(mode.strategy, "through", "peers") == "peers"
         strategy: Any = mode.strategy
-        if peers:  # shared memory would be a link of its own kind
+        if peers:  # shared memory would bypass the network links
             strategy = replace(strategy, network=TransportOptions(shared_memory=False))
-        watch, count = Watch(not peers), 1 if mode.alone else self.workers
+        watch, count = EpochTimer(not peers), 1 if mode.alone else self.workers
         with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
             if not peers:
                 stack.enter_context(paced(self.pace_s * self.workers / count))
@@ -126,15 +126,15 @@ class Bench:
             watch.curve[-1][0],
             to_target(watch.curve, self.target),
             None if sent is None else sent / 1e6,
-            *_apart(model.history),
+            *_format_divergence(model.history),
             watch.curve,
         )
 
     def _accuracy(self, model: TrainedModel) -> float:
-        """Of the test set."""
+        """Compute the accuracy on the test set."""
         x = np.stack(self.test["features"].to_numpy())
-        found = np.asarray(model.classes)[model.predict(x).argmax(axis=1)]
-        return float(np.mean(found == self.test["label"].to_numpy()))
+        predicted = np.asarray(model.classes)[model.predict(x).argmax(axis=1)]
+        return float(np.mean(predicted == self.test["label"].to_numpy()))
 
     def _backend(self, setting: str, hosts: list[str], folder: str) -> ProcessBackend:
         pace = [self.pace_s] * self.workers
@@ -144,8 +144,8 @@ class Bench:
         return ProcessBackend(self.workers, Paced(tuple(pace), folder, Enter(tuple(hosts))), DRIVER)
 
 
-def _apart(history: Any) -> tuple[tuple[float, int] | None, float | None]:
-    """Staleness over all epochs, and the largest consensus distance, where the mode tells them."""
+def _format_divergence(history: Any) -> tuple[tuple[float, int] | None, float | None]:
+    """Format the staleness and the largest consensus distance, if the strategy reports them."""
     stale = None
     if "staleness" in history:
         stale = statistics.mean(history["staleness"]), max(history["staleness_max"])

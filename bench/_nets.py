@@ -1,4 +1,4 @@
-"""The networks that the operator core is measured on, built twice: from sparkdl's layers and from torch's modules."""
+"""The networks of bench/ops.py, each built in both sparkdl and PyTorch."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ MOBILENET = ((64, 1), (128, 2), (128, 1), (256, 2), (256, 1), (512, 2), *[(512, 
 
 @dataclass(frozen=True)
 class Entry:
-    """One net of both sides, the batch, the shape of a sample (channels last) and the number of classes."""
+    """A network's two implementations, batch size, sample shape (channels last) and class count."""
 
     ours: Callable[[], nn.Layer]
     rival: Callable[[], Any]
@@ -31,24 +31,24 @@ class Entry:
 
 
 def conv_bn(filters: int, kernel: int = 3, stride: int = 1, groups: int = 1, relu: bool = True) -> list[nn.Layer]:
-    """Convolution without bias, normalisation and, usually, ReLU."""
+    """Convolution without bias, batch normalization and an optional ReLU."""
     conv = nn.Conv2D(filters, kernel, stride, padding=kernel // 2, groups=groups, bias=False)
     return [conv, nn.BatchNorm(), *([nn.ReLU()] if relu else [])]
 
 
 def block(body: list[nn.Layer], filters: int, stride: int, widens: bool) -> list[nn.Layer]:
-    """ReLU(body + shortcut), the shortcut a 1x1 convolution where the shape changes."""
+    """Residual block, with a 1x1 convolution as the shortcut if the shape changes."""
     shortcut = nn.Sequential(conv_bn(filters, 1, stride, relu=False)) if widens else None
     return [nn.Residual(nn.Sequential(body), shortcut), nn.ReLU()]
 
 
 def mlp() -> nn.Layer:
-    """784-1024-1024-10."""
+    """A 784-1024-1024-10 multilayer perceptron."""
     return nn.Sequential([nn.Dense(1024), nn.ReLU(), nn.Dense(1024), nn.ReLU(), nn.Dense(10)])
 
 
 def lenet5() -> nn.Layer:
-    """LeNet-5 with ReLU and maxima."""
+    """LeNet-5 with ReLU and max pooling."""
     features = [nn.Conv2D(6, 5, padding=2), nn.ReLU(), nn.MaxPool2D(), nn.Conv2D(16, 5, padding=0), nn.ReLU()]
     head = [nn.MaxPool2D(), nn.Flatten(), nn.Dense(120), nn.ReLU(), nn.Dense(84), nn.ReLU(), nn.Dense(10)]
     return nn.Sequential(features + head)
@@ -97,12 +97,12 @@ def mobilenet() -> nn.Layer:
 
 
 def lstm() -> nn.Layer:
-    """Two layers of 128 units, classified by the last step."""
+    """Two LSTM layers of 128 units, with a classifier on the last step."""
     return nn.Sequential([nn.LSTM(128, layers=2), nn.Dense(10)])
 
 
 def transformer() -> nn.Layer:
-    """One block of four heads, normalised after each sum, and the mean over the tokens."""
+    """One post-norm transformer block with four heads, followed by mean pooling."""
     return nn.Sequential(
         [nn.TransformerBlock(4, 512, pre_norm=False, activation=nn.ReLU()), nn.GlobalAvgPool(), nn.Dense(10)]
     )
@@ -124,7 +124,7 @@ class TorchBlock(tnn.Module):
         self.shortcut = tnn.Identity() if same else tnn.Sequential(*t_conv_bn(c, filters, 1, stride, relu=False))
 
     def forward(self, x: Any) -> Any:
-        """ReLU of the sum."""
+        """Return ReLU(body(x) + shortcut(x))."""
         return torch.relu(self.body(x) + self.shortcut(x))
 
 
@@ -216,7 +216,7 @@ class TorchLSTM(tnn.Module):
         self.lstm, self.head = tnn.LSTM(32, 128, 2, batch_first=True), tnn.Linear(128, 10)
 
     def forward(self, x: Any) -> Any:
-        """The last step's classes."""
+        """Compute logits from the last time step."""
         return self.head(self.lstm(x)[0][:, -1])
 
 
@@ -229,7 +229,7 @@ class TorchTransformer(tnn.Module):
         self.head = tnn.Linear(128, 10)
 
     def forward(self, x: Any) -> Any:
-        """The classes of the mean token."""
+        """Compute logits from the mean-pooled tokens."""
         return self.head(self.block(x).mean(1))
 
 

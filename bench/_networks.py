@@ -12,16 +12,16 @@ from dataclasses import dataclass
 
 __all__ = ["CIDR", "DRIVER", "INTERFACE", "Enter", "can_throttle", "throttled_hosts"]
 
-# Of this process and those that it starts: benchmarks side by side must not share addresses.
+# Specific to this process and its children, so that concurrent benchmarks use different addresses.
 NET = os.environ.setdefault("SPARKDL_BENCH_NET", f"10.{64 + os.getpid() % 128}")
 CIDR, INTERFACE = f"{NET}.0.0/16", "wire"
 DRIVER = f"{NET}.255.254"  # this process, on the same bridge
-BURST, QUEUE = "128kb", "1mb"  # more at once than any packet, before segmentation, holds; and a switch's buffer
+BURST, QUEUE = "128kb", "1mb"  # the burst exceeds any unsegmented packet; the queue models a switch buffer
 
 
 @dataclass(frozen=True)
 class Enter:
-    """Puts the process of rank r into the r-th namespace; pickles."""
+    """A picklable initializer that moves the process of rank r into network namespace r."""
 
     names: tuple[str, ...]
 
@@ -32,15 +32,16 @@ class Enter:
 
 
 def can_throttle() -> bool:
-    """Whether this process may make such hosts."""
+    """Return whether this process can create throttled network namespaces."""
     return os.geteuid() == 0 and shutil.which("ip") is not None and shutil.which("tc") is not None
 
 
 @contextmanager
 def throttled_hosts(count: int, rate: str, queue: str = QUEUE, tcp: str | None = None) -> Iterator[list[str]]:
-    """The names of `count` namespaces on one bridge, each of which sends and receives at most `rate` ("1gbit").
+    """Create `count` network namespaces on one bridge and yield their names.
 
-    This process is on the bridge too, at DRIVER, and not throttled. tcp: the congestion control of the namespaces.
+    Each sends and receives at most `rate`, such as "1gbit", with the congestion control `tcp`. This process joins the
+    bridge unthrottled, at the address DRIVER.
     """
     hub = f"sparkdl-{os.getpid()}"
     port = f"sdl{os.getpid()}"
@@ -66,7 +67,7 @@ def throttled_hosts(count: int, rate: str, queue: str = QUEUE, tcp: str | None =
                 _run(f"ip netns exec {name} sysctl -qw net.ipv4.tcp_congestion_control={tcp}")
         yield names
     finally:
-        # A namespace takes its devices with it in its own time; the next one's may have the same name.
+        # A deleted namespace frees its devices asynchronously, and the next one may reuse their names.
         subprocess.run(["ip", "link", "del", port], check=False, stderr=subprocess.DEVNULL)
         for name in [*names, hub]:
             subprocess.run(["ip", "netns", "del", name], check=False, stderr=subprocess.DEVNULL)

@@ -1,4 +1,4 @@
-"""Workers whose minibatches take a given time, however many of them share a core, and that count what they send."""
+"""Give workers a fixed minibatch time, regardless of the core count, and count the bytes they send."""
 
 from __future__ import annotations
 
@@ -19,12 +19,11 @@ __all__ = ["Paced", "paced", "sent_bytes"]
 
 @dataclass(frozen=True)
 class Paced:
-    """`ProcessBackend`'s first call in the process of a rank; pickles.
+    """A picklable `ProcessBackend` initializer that pads each gradient computation to `pace_s[rank]` seconds.
 
-    Every gradient lasts `pace_s[rank]` seconds: it sleeps one half of what it lacks before the pass and one half after
-    it, so that what can overlap with the rest of a pass finds as much of it as on a slower machine. `enter` puts the
-    process on its host. What the rank has sent to others since its first gradient, trials of algorithms thus left out,
-    is written to a file of its own in `folder` as it ends.
+    Half of the padding comes before the pass and half after it, so communication overlaps as it would on a slower
+    machine. `enter` moves the process to its network namespace. On exit, each rank writes to `folder` the bytes it has
+    sent since its first gradient, which excludes allreduce autotuning.
     """
 
     pace_s: tuple[float, ...]
@@ -40,7 +39,7 @@ class Paced:
 
 @contextmanager
 def paced(seconds: float) -> Iterator[None]:
-    """The same pace for the threads of this process."""
+    """Pad the gradient computations of this process's threads to a fixed duration."""
     plain = ShardWorker.gradient
     ShardWorker.gradient = _slowed(plain, seconds)
     try:
@@ -50,13 +49,13 @@ def paced(seconds: float) -> Iterator[None]:
 
 
 def sent_bytes(folder: str) -> float | None:
-    """What a rank has sent, in the mean over the ranks; None where nothing was counted."""
+    """Return the mean bytes sent per rank, or None if no counts were recorded."""
     counts = [int(path.read_text()) for path in Path(folder).iterdir()]
     return sum(counts) / len(counts) if counts else None
 
 
 def _slowed(gradient: Any, seconds: float, begin: Callable[[], None] | None = None) -> Any:
-    spent = [0.0]  # what the last pass took by itself
+    spent = [0.0]  # duration of the last pass without padding
     begun = [] if begin is None else [begin]
 
     def slowed(*args: Any, **more: Any) -> Any:
@@ -65,17 +64,17 @@ def _slowed(gradient: Any, seconds: float, begin: Callable[[], None] | None = No
         started = time.perf_counter()
         time.sleep(max(0.0, seconds - spent[0]) / 2)
         began = time.perf_counter()
-        found = gradient(*args, **more)
+        result = gradient(*args, **more)
         ended = time.perf_counter()
         spent[0] = ended - began
         time.sleep(max(0.0, started + seconds - ended))
-        return found
+        return result
 
     return slowed
 
 
 def _count_into(path: Path) -> Callable[[], None]:
-    """Count the bytes of messages into a file; returns what begins the count anew."""
+    """Record the bytes sent in a file. Return a function that resets the count."""
     isend, sent = Mesh.isend, [0]
 
     def counting(self: Mesh, peer: int, tag: int, buf: Any) -> Any:

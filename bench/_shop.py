@@ -1,4 +1,4 @@
-"""A shop's order lines as a lake that grows by a day a night, and the rows that SQL makes of them, made without it."""
+"""A lake of retail orders that grows daily, and a pandas reference for the SQL that derives its features."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ FEATURES = ["product", "weekday", "price", "today", "last_week", "last_month", "
 
 
 def day_of(text: str) -> date:
-    """The day in `day=2011-02-01`."""
+    """Parse the date from a partition name such as `day=2011-02-01`."""
     return date.fromisoformat(text.removeprefix("day="))
 
 
 class Lake:
-    """A folder that days of the source are copied to, sound or not."""
+    """A folder that receives daily partitions from the source, optionally with injected faults."""
 
     def __init__(self, source: Path, folder: Path) -> None:
         self.source, self.folder = source, folder
@@ -30,7 +30,7 @@ class Lake:
         folder.mkdir(parents=True)
 
     def put(self, day: date, share: float = 1.0, renamed: bool = False) -> None:
-        """Lay down a day, or the first part of its lines; from some day on columns have other names and types."""
+        """Write all or the first rows of a day's partition. Later days have a changed schema."""
         table = pq.read_table(self.source / f"day={day}" / "part-00000.parquet", partitioning=None)
         table = table.slice(0, round(share * len(table)))
         if renamed:
@@ -43,17 +43,17 @@ class Lake:
         pq.write_table(table, path)
 
     def path(self, day: date) -> Path:
-        """The day's file."""
+        """Return the path of a day's file."""
         return self.folder / f"day={day}" / "part-0.parquet"
 
     def spoil(self, day: date) -> None:
-        """Cut the end off a day's file, as a write that was broken off leaves it."""
+        """Truncate a day's file, as an interrupted write would."""
         path = self.path(day)
         path.write_bytes(path.read_bytes()[:-100])
 
 
 class Truth:
-    """What `conf/retrain-retail.toml` should make of the lake as it is now, computed by pandas and NumPy."""
+    """The expected rows of `conf/retrain-retail.toml` for the current lake, computed with pandas."""
 
     def __init__(self, lake: Lake, as_of: date) -> None:
         lines = [
@@ -80,16 +80,16 @@ class Truth:
             self.rows[day] = rows[FEATURES]
 
     def digest(self, day: date) -> str:
-        """Tells whether a day's rows are as they were."""
+        """Fingerprint a day's rows, to detect changes."""
         rounded = self.rows[day].astype({name: np.float32 for name in FEATURES if name not in ("product", "weekday")})
         return hashlib.sha256(pd.util.hash_pandas_object(rounded, index=False).to_numpy().tobytes()).hexdigest()
 
     def table(self, days: list[date]) -> pa.Table:
-        """The rows of some days."""
+        """Return the expected rows for the given days."""
         return pa.Table.from_pandas(pd.concat([self.rows[day] for day in days]), preserve_index=False)
 
     def as_last_week(self, days: list[date]) -> float:
-        """The mean absolute error of saying that next week will be as the last one."""
+        """Return the mean absolute error of a baseline that repeats the previous week."""
         rows = pd.concat([self.rows[day] for day in days])
         return float((rows["last_week"] - rows["next_week"]).abs().mean())
 

@@ -1,4 +1,4 @@
-"""The two sides of `ops.py`, each in a process of its own, as it comes: its allocator, its threads, its memory."""
+"""Run sparkdl and PyTorch in separate processes for `ops.py`, each with its own allocator and threads."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LR, MOMENTUM = 0.01, 0.9
 
 
 class Side:
-    """A process that makes one update of a net whenever it is told to: "ours", "torch" or "torch channels last"."""
+    """A process that runs training steps on request, for "ours", "torch" or "torch channels last"."""
 
     def __init__(self, kind: str, net: str, threads: int) -> None:
         self.pipe, theirs = multiprocessing.get_context("spawn").Pipe()
@@ -27,12 +27,12 @@ class Side:
         self._answer()
 
     def step(self) -> float:
-        """Seconds of one update."""
+        """Run one training step and return its duration in seconds."""
         self.pipe.send("step")
         return self._answer()
 
     def close(self) -> float:
-        """End the process; the most memory it ever had beyond that before the net was made, in MB."""
+        """Stop the process. Return its peak memory in MB, above the level before the network was built."""
         self.pipe.send("end")
         mb = self._answer()
         self.process.join()
@@ -70,7 +70,7 @@ def _megabytes() -> float:
 
 
 def _ours(entry: Any, x: Any, y: Any, threads: int) -> Callable[[], object]:
-    """One update by sparkdl, as a worker makes it."""
+    """Build a sparkdl training step that matches a worker's."""
     from sparkdl import nn, optim
     from sparkdl.train.step import allocator as memory
     from sparkdl.train.step.threads import Threads
@@ -93,7 +93,7 @@ def _ours(entry: Any, x: Any, y: Any, threads: int) -> Callable[[], object]:
 
 
 def _torch(entry: Any, x: Any, y: Any, channels_last: bool) -> Callable[[], object]:
-    """One update by torch."""
+    """Build a PyTorch training step."""
     import torch
 
     torch.manual_seed(0)

@@ -1,4 +1,4 @@
-"""A layer that makes a local step as long as one likes without a core of its own, and notes when steps begin."""
+"""A layer that emulates compute time by sleeping and records when each step starts."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ class Lap(NamedTuple):
 
 @dataclass(frozen=True)
 class Sleeper(Layer):
-    """y = x after a sleep as `compute` draws it, in training; `ballast` parameters travel and do nothing else.
+    """An identity layer that sleeps for a time drawn from `compute` during training.
 
-    Each process writes its laps to a file of its own in `folder`.
+    Its `ballast` unused parameters add network traffic. Each process logs its steps to a separate file in `folder`.
     """
 
     compute: Compute
@@ -62,6 +62,6 @@ def _generator() -> np.random.Generator:
 
 
 def laps_in(folder: str) -> list[list[Lap]]:
-    """What the processes wrote, a row each, in the order in which they were started."""
+    """Read the step logs, one row per process, in process start order."""
     paths = sorted(Path(folder).iterdir(), key=lambda path: int(path.name))
     return [[Lap(*map(float, line.split())) for line in path.read_text().splitlines()] for path in paths]

@@ -1,4 +1,4 @@
-"""What processes need to measure a pipeline: a layer that takes a given time without a core, and their own memory."""
+"""Helpers for pipeline benchmarks: a layer that emulates compute time, and per-process usage records."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ __all__ = ["Observe", "Observed", "Pause", "observed"]
 
 @dataclass(frozen=True)
 class Pause(Layer):
-    """y = x after a pause, of twice the length in the backward pass; `b` makes it a layer that learns."""
+    """An identity layer that sleeps, twice as long in the backward pass. The parameter `b` makes it trainable."""
 
     seconds: float
 
@@ -41,7 +41,7 @@ class Pause(Layer):
 
 
 class Observed(NamedTuple):
-    """The highest resident bytes of a process, and the bytes that it has sent to other ranks."""
+    """A process's peak resident bytes and the bytes it has sent to other ranks."""
 
     memory: int
     sent: int
@@ -49,9 +49,9 @@ class Observed(NamedTuple):
 
 @dataclass(frozen=True)
 class Observe:
-    """`ProcessBackend`'s first call in the process of a rank, which leaves what it has `Observed` in a file as it ends.
+    """A `ProcessBackend` initializer that writes the rank's `Observed` usage to a file on exit.
 
-    enter: puts the process on its host.
+    `enter` moves the process to its network namespace.
     """
 
     folder: str
@@ -72,11 +72,11 @@ class Observe:
 
 
 def observed(folder: str) -> list[Observed]:
-    """What the ranks have left there."""
+    """Read the usage records that the ranks wrote."""
     return [Observed(*map(int, path.read_text().split())) for path in Path(folder).iterdir()]
 
 
 def high_water() -> int:
-    """Highest resident bytes of this process so far, interpreter and mapped pages included."""
+    """Return this process's peak resident bytes, including the interpreter and mapped pages."""
     lines = Path(f"/proc/{os.getpid()}/status").read_text().splitlines()
     return next(int(line.split()[1]) << 10 for line in lines if line.startswith("VmHWM"))

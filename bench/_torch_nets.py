@@ -1,4 +1,4 @@
-"""Fifteen small networks of PyTorch, of the kinds that people bring along as ONNX."""
+"""Fifteen small PyTorch networks that represent commonly imported ONNX models."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["NETS"]
 
 
 class Recurrent(nn.Module):
-    """The last step of a recurrent layer, classified."""
+    """A recurrent layer with a classifier on its last step."""
 
     def __init__(self, kind: Any, **options: Any) -> None:
         super().__init__()
@@ -26,7 +26,7 @@ class Recurrent(nn.Module):
 
 
 class Encoder(nn.Module):
-    """One block of a transformer, the mean over time, classified."""
+    """A transformer block with mean pooling and a classifier."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -54,7 +54,7 @@ class Excited(nn.Module):
 
 
 class Residual(nn.Module):
-    """A block of a ResNet, pooled and classified."""
+    """A ResNet block with pooling and a classifier."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -69,7 +69,7 @@ class Residual(nn.Module):
 
 
 class UNet(nn.Module):
-    """Half the size and back, beside the input."""
+    """A one-level U-Net: downsampling, upsampling and a skip connection."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -82,7 +82,7 @@ class UNet(nn.Module):
 
 
 class Tokens(nn.Module):
-    """Tokens with learned positions, normalised, averaged and classified."""
+    """Token and position embeddings with normalization, mean pooling and a classifier."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -95,14 +95,14 @@ class Tokens(nn.Module):
 
 
 def mobile(activation: nn.Module) -> nn.Module:
-    """Convolutions as on small devices, with this activation."""
+    """Build MobileNet-style convolutions with the given activation."""
     first = (nn.Conv2d(3, 8, 3, stride=2, padding=1, bias=False), nn.BatchNorm2d(8), activation)
     second = (nn.Conv2d(8, 8, 3, padding=1, groups=8), activation)
     return nn.Sequential(*first, *second, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(8, 3))
 
 
 def convolutions() -> nn.Module:
-    """Convolutions over sequences, with means and norms of groups."""
+    """Build 1D convolutions with average pooling and group normalization."""
     first = (nn.Conv1d(3, 6, 3, padding=1), nn.ELU(), nn.AvgPool1d(2), nn.Conv1d(6, 4, 1), nn.GroupNorm(2, 4))
     return nn.Sequential(*first, nn.AdaptiveAvgPool1d(1), nn.Flatten())
 

@@ -1,4 +1,4 @@
-"""What a step costs when workers train among themselves: against tree aggregation, bare processes, no overlap.
+"""Compare the allreduce step time with tree aggregation, with plain processes, and without overlap.
 
 python bench/allreduce_step.py [--json FILE] [--quick]
 """
@@ -35,7 +35,7 @@ DEEP_BYTES = 4 * (784 * 768 + 7 * 768 * 768 + 768 * 10)
 
 
 def step_s(data: Any, strategy: Strategy, net: Any, steps: int, batch: int, master: Any = "threads") -> float:
-    """Seconds of an update: the median over the epochs of a fit, the first left out."""
+    """Return the median seconds per update over a fit's epochs, excluding the first."""
     training = Training(epochs=4, batch_size=batch, steps_per_epoch=steps)
     model = fit(
         data, net, SPEC, optimizer=SGD(0.01, 0.9), training=training, strategy=strategy, workers=WORKERS, backend=master
@@ -43,15 +43,15 @@ def step_s(data: Any, strategy: Strategy, net: Any, steps: int, batch: int, mast
     return statistics.median(model.history["seconds"][1:]) / steps
 
 
-def alternated(sides: list[Any], runs: int) -> list[float]:
-    """The median of each side's figure, the sides taken in turn."""
-    found = [[side() for side in sides] for _ in range(runs)]
-    return [statistics.median(column) for column in zip(*found, strict=True)]
+def measure_alternately(sides: list[Any], runs: int) -> list[float]:
+    """Run the measurements alternately and return the median of each."""
+    timings = [[side() for side in sides] for _ in range(runs)]
+    return [statistics.median(column) for column in zip(*timings, strict=True)]
 
 
 def against_tree(df: Any, runs: int) -> Row:
-    """A 10 MB model on small minibatches: what remains is the cost of bringing gradients together."""
-    ours, rival = alternated(
+    """Compare with tree aggregation on a 10 MB model and small minibatches, where communication dominates."""
+    ours, rival = measure_alternately(
         [
             lambda: step_s(df, AllReduce(), TEN_MB, 30, 64),
             lambda: step_s(df, TreeAggregate(), TEN_MB, 5, 64),
@@ -62,8 +62,8 @@ def against_tree(df: Any, runs: int) -> Row:
 
 
 def against_processes(df: Any, table: pa.Table, runs: int) -> Row:
-    """The same loop over the same shards, inside a barrier stage and in bare processes."""
-    ours, rival = alternated(
+    """Compare the same training loop in a Spark barrier stage and in plain processes."""
+    ours, rival = measure_alternately(
         [
             lambda: step_s(df, AllReduce(bucket_mb=0), TEN_MB, 30, 256),
             lambda: step_s(table, AllReduce(bucket_mb=0), TEN_MB, 30, 256, "processes"),
@@ -74,12 +74,12 @@ def against_processes(df: Any, table: pa.Table, runs: int) -> Row:
 
 
 def overlap(table: pa.Table, runs: int) -> Row:
-    """Two hosts whose link is as slow as to take half of a step: with buckets, and with one message at the end."""
-    (compute,) = alternated([lambda: step_s(table, AllReduce(bucket_mb=0), DEEP, 7, 1024, "processes")], runs)
+    """Compare bucketed and unbucketed allreduce on two hosts whose link takes half of the step time."""
+    (compute,) = measure_alternately([lambda: step_s(table, AllReduce(bucket_mb=0), DEEP, 7, 1024, "processes")], runs)
     rate = 8 * DEEP_BYTES / compute
     with throttled_hosts(WORKERS, f"{int(rate)}bit") as hosts:
         slow = ProcessBackend(WORKERS, Enter(tuple(hosts)), DRIVER)
-        ours, rival = alternated(
+        ours, rival = measure_alternately(
             [
                 lambda: step_s(table, AllReduce(bucket_mb=2), DEEP, 7, 1024, slow),
                 lambda: step_s(table, AllReduce(bucket_mb=0), DEEP, 7, 1024, slow),

@@ -1,9 +1,9 @@
-"""What checkpoints cost in the midst of an epoch, for a net that is nearly all one large table: seconds and bytes.
+"""Measure the time and size of mid-epoch checkpoints for a model dominated by one embedding table.
 
 python bench/checkpoints.py [--mode tree_aggregate] [--rows 1000000] [--every 10] [--updates 100] [--workers 2]
 
-Two fits on threads of this process make the same updates, one of them without checkpoints. What a checkpoint takes is
-the difference, and so has in it what workers send the driver for one.
+Two fits on local threads run the same updates, with and without checkpoints. The checkpoint time is their difference,
+so it includes sending the workers' state to the driver.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from sparkdl.strategies import STRATEGIES
 
 __all__ = ["main"]
 
-WIDTH, IDS, BATCH = 16, 4, 256  # of a row of the table; that a sample names; samples of an update
+WIDTH, IDS, BATCH = 16, 4, 256  # embedding width, ids per sample, samples per update
 
 
 class Clock(sparkdl.Callback):
-    """When the first and the last update ended."""
+    """Records the end times of the first and last updates."""
 
     def __init__(self) -> None:
         self.times: list[float] = []
@@ -41,9 +41,9 @@ class Clock(sparkdl.Callback):
 
 
 def seconds(args: argparse.Namespace, folder: Path | None) -> float:
-    """From the end of the first update to the end of the fit."""
+    """Return the seconds from the end of the first update to the end of the fit."""
     rng, rows = np.random.default_rng(0), BATCH * args.updates
-    ids = (args.rows * rng.random((rows, IDS)) ** 4).astype(np.int64)  # some are frequent, as words and products are
+    ids = (args.rows * rng.random((rows, IDS)) ** 4).astype(np.int64)  # skewed, like word and product frequencies
     table = pa.table({"ids": list(ids), "y": rng.integers(0, 2, rows)})
     plan = None if folder is None else sparkdl.CheckpointPlan(str(folder), every_steps=args.every)
     clock = Clock()
@@ -65,7 +65,7 @@ def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--mode", default="tree_aggregate", choices=sorted(STRATEGIES))
-    parser.add_argument("--rows", type=int, default=1_000_000, help="of the table")
+    parser.add_argument("--rows", type=int, default=1_000_000, help="number of embedding rows")
     parser.add_argument("--every", type=int, default=10, help="updates between two checkpoints")
     parser.add_argument("--updates", type=int, default=100)
     parser.add_argument("--workers", type=int, default=2)
@@ -83,7 +83,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         taken = seconds(args, Path(folder))
     print(f"{len(sizes)} checkpoints, {1000 * (taken - alone) / len(sizes):,.0f} ms each")
-    print(f"MB: {statistics.mean(sizes) / 1e6:,.1f} in the mean, {', '.join(f'{size / 1e6:,.1f}' for size in sizes)}")
+    print(f"MB: {statistics.mean(sizes) / 1e6:,.1f} on average, {', '.join(f'{size / 1e6:,.1f}' for size in sizes)}")
     print(f"{args.updates} updates without them: {alone:.2f} s")
 
 

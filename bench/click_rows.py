@@ -1,11 +1,11 @@
-"""Writes click rows like those of advertisements: 26 categories, 13 numbers, and a model behind the clicks.
+"""Generate synthetic ad-click data with 26 categorical and 13 numeric features.
 
 python bench/click_rows.py FOLDER [--rows 1000000] [--ids 1000000] [--seed 0]
 
-Columns c0..c25 are ids, 64-bit integers, frequent ones and very many rare ones (Zipf's law, exponent 1.1); --ids is how
-many there are in all columns together. n0..n12 are numbers, some counts, some missing. `click` is drawn with the
-probability in `chance`: what each id and number adds, and pairs of ids that go together. So the AUC of `chance` is the
-best that a model can reach. Files hold a million rows each, and depend on --ids and --seed alone.
+Columns c0..c25 are Zipf-distributed 64-bit ids (exponent 1.1), and --ids is their total cardinality. n0..n12 are
+numeric; some are counts and some have missing values. `click` is drawn with the probability in `chance`, which combines
+per-feature effects and pairwise id interactions, so the AUC of `chance` is the best achievable. Each file holds a
+million rows and depends only on --ids and --seed.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ __all__ = ["CATEGORIES", "NUMBERS", "Truth", "write"]
 CATEGORIES, NUMBERS = 26, 13
 FILE_ROWS, GROUP_ROWS = 1_000_000, 100_000
 EXPONENT, PAIRS, FACTORS = 1.1, 8, 4
-SCATTER = 0x9E3779B97F4A7C15  # odd: distinct places become distinct ids all over the 62 bits
+SCATTER = 0x9E3779B97F4A7C15  # odd, so that distinct indices map to distinct 62-bit ids
 
 
 def sizes(ids: int) -> list[int]:
-    """Ids of each column, from a handful to most of all."""
+    """Return each column's cardinality, ranging from a handful to most of the ids."""
     shares = np.geomspace(1, 1e5, CATEGORIES)
     return [max(3, int(ids * share)) for share in shares / shares.sum()]
 
 
 class Truth:
-    """The model behind the clicks."""
+    """The ground-truth model that generates the clicks."""
 
     def __init__(self, ids: int, seed: int) -> None:
         rng = np.random.default_rng((seed, ids))
@@ -42,7 +42,7 @@ class Truth:
         self.slopes = 0.15 * rng.standard_normal(NUMBERS)
 
     def group(self, rng: np.random.Generator, rows: int) -> pa.Table:
-        """So many new rows."""
+        """Generate a batch of new rows."""
         places = [_zipf(rng, size, rows) for size in self.sizes]
         z = rng.standard_normal((rows, NUMBERS))
         odds = z @ self.slopes - 1.5 + sum(effect[at] for effect, at in zip(self.effects, places, strict=True))
@@ -74,7 +74,7 @@ def write(folder: Path, rows: int, ids: int, seed: int) -> None:
 
 
 def _zipf(rng: np.random.Generator, size: int, rows: int) -> np.ndarray:
-    """Places 0..size-1, place i about in proportion to (i + 1)^-EXPONENT: the inverse of the continuous law."""
+    """Draw i in 0..size-1 with probability roughly proportional to (i + 1)^-EXPONENT, by inverse CDF."""
     power = 1 - EXPONENT
     u = rng.random(rows)
     return np.minimum((((size + 1) ** power - 1) * u + 1) ** (1 / power) - 1, size - 1).astype(np.int64)

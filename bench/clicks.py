@@ -1,11 +1,10 @@
-"""Click rows from Parquet files to a trained network: rows a second, time of a step, memory, AUC.
+"""Measure throughput, step time, memory and AUC when training on click data from Parquet files.
 
 python bench/clicks.py [--rows 1000000] [--ids 1000000] [--net dcn_v2] [--dense] [--spark] [--seconds 60] [--json FILE]
 
-The rows come from `click_rows.py`, which writes them into FOLDER (--data) if it is not there. Reading is all that
-happens before the first step: files, vocabularies, shards. A busy machine shows in the seconds, and not in those of a
-core. With --spark, whose workers are processes of their own, there are no seconds of a core, and the memory is the
-driver's.
+`click_rows.py` generates the data if the --data folder is missing. Reading covers everything before the first step:
+files, vocabularies and shards. Other load on the machine affects wall time but not CPU time. With --spark, workers are
+separate processes, so CPU time is omitted and memory is the driver's.
 """
 
 from __future__ import annotations
@@ -40,29 +39,29 @@ __all__ = ["main"]
 SEED = 0  # of the rows
 
 
-class Watch(Callback):
-    """The time of every step, on the clock and of the processor."""
+class StepTimer(Callback):
+    """Records the wall time and CPU time of every step."""
 
     def __init__(self) -> None:
         self.times: list[tuple[float, float]] = []
 
     def mark(self) -> None:
-        """Now."""
+        """Record the current wall time and CPU time."""
         self.times.append((time.perf_counter(), time.process_time()))
 
     def step_end(self, run: Run, logs: Mapping[str, Any]) -> None:
         self.mark()
 
     def steps(self) -> tuple[float, float]:
-        """Median milliseconds of a step, without the first ones where there are others."""
+        """Return the median milliseconds per step, excluding warm-up if there are enough steps."""
         pairs = list(zip(self.times[1:], self.times[2:], strict=False))
         pairs = pairs[3:] or pairs
         clock, cpu = (statistics.median(b[i] - a[i] for a, b in pairs) for i in (0, 1))
         return 1000 * clock, 1000 * cpu
 
 
-def measured(args: argparse.Namespace, folder: Path) -> dict[str, float]:
-    """One fit, and what it took."""
+def measure_fit(args: argparse.Namespace, folder: Path) -> dict[str, float]:
+    """Run one fit and return its measurements."""
     categories = {f"c{i}": Category(dim=args.dim) for i in range(CATEGORIES)}
     features = (*(f"n{i}" for i in range(NUMBERS)), *categories)
     spec = sparkdl.DataSpec(features, "click", columns=categories, valid_fraction=0.05)
@@ -73,7 +72,7 @@ def measured(args: argparse.Namespace, folder: Path) -> dict[str, float]:
         os.environ.setdefault("PYSPARK_PYTHON", sys.executable)
         spark = SparkSession.builder.master("local[2]").config("spark.ui.enabled", "false").getOrCreate()
         data = spark.read.parquet(str(folder))
-    watch = Watch()
+    watch = StepTimer()
     watch.mark()
     model = sparkdl.fit(
         data,
@@ -105,7 +104,7 @@ def measured(args: argparse.Namespace, folder: Path) -> dict[str, float]:
 
 
 def quality(model: sparkdl.TrainedModel, ids: int) -> dict[str, float]:
-    """The AUC over new rows, and the best that there is: that of the probabilities they were drawn with."""
+    """Return the model's AUC on new rows and the AUC of the true click probabilities."""
     rows, best = Truth(ids, SEED).group(np.random.default_rng(SEED + 1), 50_000), AUC()
     sums, chance = np.zeros(best.size((1,))), rows["chance"].to_numpy()[:, None]
     best.update(sums, chance, chance, rows["click"].to_numpy().astype(np.int64), np.ones(rows.num_rows))
@@ -117,27 +116,27 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--data", type=Path, help="folder of the rows; a temporary one if absent")
     parser.add_argument("--rows", type=int, default=1_000_000)
-    parser.add_argument("--ids", type=int, default=1_000_000, help="of all columns together")
+    parser.add_argument("--ids", type=int, default=1_000_000, help="distinct ids over all columns")
     parser.add_argument("--net", default="dcn_v2", help="a network of the zoo")
-    parser.add_argument("--dim", type=int, default=16, help="entries of an id's vector")
+    parser.add_argument("--dim", type=int, default=16, help="embedding width")
     parser.add_argument("--batch", type=int, default=1024)
     parser.add_argument("--workers", type=int, default=2)
     parser.add_argument("--mode", default="auto", choices=sorted(STRATEGIES), help="a strategy, with its defaults")
-    parser.add_argument("--seconds", type=float, default=60, help="of training at most")
-    parser.add_argument("--dense", action="store_true", help="update whole tables; not with --spark")
+    parser.add_argument("--seconds", type=float, default=60, help="training time limit")
+    parser.add_argument("--dense", action="store_true", help="use dense embedding updates; not with --spark")
     parser.add_argument("--spark", action="store_true", help="on local[2], not on threads of this process")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there too")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to this file")
     args = parser.parse_args()
     tables.SHARE = math.inf if args.dense else tables.SHARE
     with tempfile.TemporaryDirectory() as temporary:
         folder = args.data or Path(temporary)
         if not any(folder.glob("*.parquet")):
             write(folder, args.rows, args.ids, SEED)
-        found = measured(args, folder)
-    for name, value in found.items():
+        results = measure_fit(args, folder)
+    for name, value in results.items():
         print(f"{name:30} {value:14,.4g}" if value < 1000 else f"{name:30} {value:14,.0f}")
     if args.json is not None:
-        args.json.write_text(json.dumps(found, indent=1))
+        args.json.write_text(json.dumps(results, indent=1))
 
 
 if __name__ == "__main__":

@@ -1,14 +1,15 @@
-"""Allreduce between processes on this machine: ours over TCP and over shared memory, beside gloo and MPI.
+"""Compare sparkdl's allreduce over TCP and shared memory with Gloo and MPI, on one machine.
 
     python bench/collectives.py [--ranks 2 4] [--channels tcp shm] [--algorithms all] [--mpi PYTHON] [--json FILE]
     python bench/collectives.py --throttle 1gbit 100mbit [--ranks 2 4]
 
-All sum the same float32 vectors on one thread per rank. Ours and gloo (torch.distributed, over loopback TCP) alternate
-within the same processes; MPI over loopback TCP runs by itself right after. A time is the slowest rank's, the median
-over several rounds; a ratio above 1 is better for us. `--algorithms` times ours one by one beside the chooser's pick;
-"zeros" is ours over shared memory on a vector made by `AllReducer.zeros`. `--throttle` does the same with all
-algorithms between network namespaces joined by links of these rates (needs root). Where all algorithms are timed, the
-best of them is named, and the chosen one's time divided by its own.
+Every implementation sums the same float32 vectors with one thread per rank. sparkdl and Gloo (torch.distributed, over
+loopback TCP) alternate in the same processes; MPI runs afterwards, also over loopback TCP. Each time is the slowest
+rank's, as a median over several rounds. A ratio above 1 favors sparkdl.
+
+`--algorithms` times individual sparkdl algorithms beside the automatic choice; "zeros" is shared-memory allreduce on a
+vector from `AllReducer.zeros`. `--throttle` times all algorithms between network namespaces with the given link rates
+(needs root). When all are timed, the report names the fastest and the automatic choice's slowdown relative to it.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from report import Row, arguments, report
 NBYTES = (1 << 10, 8 << 10, 64 << 10, 256 << 10, 1 << 20, 4 << 20, 10**7, 32 << 20, 10**8)
 FEW_NBYTES = (1 << 10, 8 << 10, 64 << 10, 256 << 10, 1 << 20, 4 << 20)
 MIN_ROUNDS, MAX_ROUNDS = 9, 40
-MIN_THROTTLED_ROUNDS = 4  # there is little chance in a throttled link
+MIN_THROTTLED_ROUNDS = 4  # throttled links have little noise
 
 LOOPBACK = ("tcp", "shm")
 RIVALS = ("ours", "zeros", "gloo", "mpi")  # whatever else is timed is one of our algorithms
@@ -48,7 +49,7 @@ Run = Callable[[Any], object]  # allreduce of one vector, in place
 
 
 class Place(NamedTuple):
-    """Where a worker stands."""
+    """A worker's rank and group configuration."""
 
     channel: str  # tcp, shm, mpi or the rate of a link
     rank: int
@@ -58,18 +59,18 @@ class Place(NamedTuple):
 
 
 class Report(NamedTuple):
-    """What rank 0 of a contest says about one length."""
+    """Rank 0's measurements for one vector size."""
 
     nbytes: int
     chosen: str
     tuned_s: float
     seconds: dict[str, float]
-    best: str = ""  # of our algorithms, where several were timed
-    ratio: float = 1.0  # of the chosen one's time to the best one's
+    best: str = ""  # fastest sparkdl algorithm, if several were timed
+    ratio: float = 1.0  # time of the automatic choice / time of the fastest
 
 
 def main() -> None:
-    """Run the contests asked for, print a table of each, and sum up."""
+    """Run the selected comparisons, and print a table for each and a summary."""
     args = _arguments()
     if args.worker:
         place = Place(*json.loads(args.worker))
@@ -92,10 +93,10 @@ def _arguments() -> argparse.Namespace:
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--ranks", type=int, nargs="+", default=[2, 4])
     parser.add_argument("--channels", nargs="+", choices=("tcp", "shm"), default=["tcp", "shm"])
-    parser.add_argument("--throttle", nargs="+", default=[], metavar="RATE", help="as tc understands it")
+    parser.add_argument("--throttle", nargs="+", default=[], metavar="RATE", help="link rates in tc syntax")
     parser.add_argument("--nbytes", type=int, nargs="+")
-    parser.add_argument("--algorithms", nargs="+", default=[], help="by name, or all")
-    parser.add_argument("--seconds", type=float, default=1.0, help="for the slowest contestant at each length")
+    parser.add_argument("--algorithms", nargs="+", default=[], help="algorithm names, or all")
+    parser.add_argument("--seconds", type=float, default=1.0, help="time budget of the slowest implementation per size")
     parser.add_argument(
         "--mpi", type=Path, default=Path(sys.executable), help="a Python with mpi4py, mpiexec beside it"
     )
@@ -110,7 +111,7 @@ def _arguments() -> argparse.Namespace:
 
 
 def _work(args: argparse.Namespace, place: Place) -> None:
-    """The life of one rank: meet the others, then run every contestant in turn at every length."""
+    """Run one rank: join the group, then time every implementation at every vector size."""
     from sparkdl.comm import AllReducer, TransportOptions, allreduce, connect
 
     cidr = "127.0.0.0/8" if place.channel in LOOPBACK else CIDR
@@ -139,9 +140,9 @@ def _work(args: argparse.Namespace, place: Place) -> None:
 
 
 def _best(laps: dict[str, list[float]], chosen: str) -> tuple[str, float]:
-    """The best of our algorithms, and how many times longer the chosen one takes.
+    """Return the fastest sparkdl algorithm and the automatic choice's slowdown relative to it.
 
-    The first is found in the even rounds and the second in the odd ones: the fastest of many is so by chance as well.
+    Even rounds select the fastest and odd rounds measure the slowdown, which avoids selection bias.
     """
     ours = {name: of for name, of in laps.items() if name not in RIVALS}
     if chosen not in ours:
@@ -151,9 +152,9 @@ def _best(laps: dict[str, list[float]], chosen: str) -> tuple[str, float]:
 
 
 def _alternate(t: Any, contestants: dict[str, Run], nbytes: int, budget_s: float, least: int) -> dict[str, list[float]]:
-    """The slowest rank's seconds in each round; every round runs all contestants, in an order of its own.
+    """Time all implementations and return the slowest rank's seconds per round.
 
-    (One who always followed the same rival would suffer from what that leaves behind.)
+    The order changes every round, so that no implementation always runs after the same one.
     """
     from sparkdl.comm import allreduce, barrier
 
@@ -230,11 +231,11 @@ def _allgather_by_files(folder: Path, rank: int, size: int) -> Callable[[str], l
     return allgather
 
 
-# ---- the contests
+# ---- comparisons
 
 
 def _contest(args: argparse.Namespace, size: int, channel: str) -> list[Report]:
-    """Run the workers of one contest and print what rank 0 reports as it comes."""
+    """Launch the workers of one comparison and print rank 0's reports as they arrive."""
     reports: list[Report] = []
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as started:
         secret = secrets.token_hex(16)
@@ -264,13 +265,13 @@ def _command(args: argparse.Namespace, place: Place) -> list[str]:
 
 
 def _mpi(args: argparse.Namespace, size: int) -> dict[int, float]:
-    """Seconds by length of MPI over TCP; empty, with a word of why, where there is none."""
+    """Return the seconds of MPI over TCP by vector size. If MPI is unavailable, print why and return no times."""
     launcher = args.mpi.with_name("mpiexec")
     probe = [args.mpi, "-c", "import mpi4py"]
     if not launcher.exists() or subprocess.run(probe, stderr=subprocess.DEVNULL, check=False).returncode:
         print(f"\nno MPI for {size} ranks: {args.mpi} has no mpi4py, or no mpiexec beside it")
         return {}
-    # MPICH and Open MPI: sockets instead of shared memory, and more ranks than cores are welcome.
+    # For MPICH and Open MPI: use sockets instead of shared memory, and allow oversubscription.
     env = os.environ | {
         "MPIR_CVAR_NOLOCAL": "1",
         "FI_PROVIDER": "tcp",
@@ -315,7 +316,7 @@ def _print_line(size: int, channel: str, r: Report, first: bool) -> None:
 
 
 def _print_means(rows: list[Row]) -> None:
-    print("\ngeometric mean of the ratios, and the least")
+    print("\ngeometric mean and minimum of the ratios")
     kinds: dict[str, list[float]] = {}
     for row in rows:
         kinds.setdefault(row.name.rpartition(",")[0], []).append(row.ratio)

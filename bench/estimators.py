@@ -1,4 +1,4 @@
-"""The same job in code beside XGBoost's estimator for Spark: a census table with text and numbers, from call to model.
+"""Compare end-to-end fit time and accuracy with XGBoost's Spark estimator on census data.
 
 python bench/estimators.py [--json FILE] [--data DIR] [--runs 3] [--master local[2]]
 
@@ -29,12 +29,12 @@ FEATURES = [name for name in ADULT if name != TARGET]
 
 
 def ours(train: DataFrame) -> Model:
-    """A table as it is."""
+    """Fit sparkdl's classifier on the raw columns."""
     return NeuralNetworkClassifier(featuresCol=FEATURES, labelCol=TARGET).fit(train)
 
 
 def rival(train: DataFrame) -> Model:
-    """Trees take numbers in one vector."""
+    """Fit XGBoost on indexed and assembled features."""
     from xgboost.spark import SparkXGBClassifier
 
     texts = [name for name, kind in train.dtypes if kind == "string"]
@@ -47,7 +47,7 @@ def rival(train: DataFrame) -> Model:
 
 
 def rows(spark: SparkSession, path: Path) -> DataFrame:
-    """One part of the census; the test part has a line that is no row, and dots behind its labels."""
+    """Read one split of Adult. The test file has a junk line and labels with trailing dots."""
     options = {"inferSchema": True, "ignoreLeadingWhiteSpace": True, "comment": "|"}
     table = spark.read.options(**options).csv(str(path)).toDF(*ADULT)
     return table.withColumn(TARGET, F.col(TARGET).startswith(">50K").cast("int")).dropna().cache()
@@ -71,16 +71,16 @@ def main() -> None:
     seconds = alternate(
         lambda: models.update(ours=ours(train)), lambda: models.update(rival=rival(train)), runs=args.runs
     )
-    found = [Row.less_is_better(f"{train.count():,} rows of a census, from call to model", *seconds, "s")]
+    results = [Row.less_is_better(f"{train.count():,} rows of a census, from call to model", *seconds, "s")]
     for name, judge in (
         ("accuracy on the test rows", MulticlassClassificationEvaluator(labelCol=TARGET, metricName="accuracy")),
         ("area under the ROC curve", BinaryClassificationEvaluator(labelCol=TARGET)),
     ):
         values = (judge.evaluate(models[side].transform(test)) for side in ("ours", "rival"))
-        found.append(Row.more_is_better(name, *values, ""))
+        results.append(Row.more_is_better(name, *values, ""))
     print(models["ours"].summary)
     spark.stop()
-    report(found, args.json)
+    report(results, args.json)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What the live page costs: the same fits with and without it, in turn, while a browser asks for it every second.
+"""Measure the dashboard's overhead by alternating fits with and without it, polling it every second.
 
 python bench/live_page.py [--rounds 8] [--epochs 60]
 """
@@ -37,22 +37,22 @@ NETS = {
 }
 
 
-class Nothing(nullcontext[None], Callback):
-    """In the collector's place."""
+class NullCollector(nullcontext[None], Callback):
+    """A no-op replacement for the dashboard's collector."""
 
     def __init__(self, name: str) -> None:
         super().__init__()
 
     def describe(self, *_: Any) -> None:
-        """Nothing."""
+        """Ignore the description of the fit."""
 
     def kept(self) -> None:
-        """Nothing."""
+        """Keep no record of the fit."""
 
 
 def seconds(net: nn.Layer, batch: int, epochs: int, page: bool) -> float:
-    """How long the updates of a fit take, without what comes before and after them."""
-    display.Collector = Collector if page else Nothing  # type: ignore[misc,assignment]
+    """Return the duration of a fit's updates, excluding setup and teardown."""
+    display.Collector = Collector if page else NullCollector  # type: ignore[misc,assignment]
     model = sparkdl.fit(
         "data/digits/train.parquet",
         net,
@@ -75,12 +75,12 @@ def main() -> None:
     try:
         for name, (net, batch) in NETS.items():
             seconds(net, batch, 5, page=True)  # caches and compilers are warm
-            found: dict[bool, list[float]] = {True: [], False: []}
+            timings: dict[bool, list[float]] = {True: [], False: []}
             for i in range(args.rounds):
                 for page in (i % 2 == 0, i % 2 == 1):
-                    found[page].append(seconds(net, batch, args.epochs, page))
+                    timings[page].append(seconds(net, batch, args.epochs, page))
                     time.sleep(0.2)
-            without, with_page = median(found[False]), median(found[True])
+            without, with_page = median(timings[False]), median(timings[True])
             print(
                 f"{name}: {without:.3f} s without the page, {with_page:.3f} s with it ({with_page / without - 1:+.1%})"
             )

@@ -1,10 +1,10 @@
-"""What spreading a model over workers takes: the time that stages wait, bytes and time of slices, memory.
+"""Measure model parallelism: pipeline bubbles, tensor-parallel traffic and time, and memory.
 
 python bench/model_parallel.py [--json FILE] [--only idle|slices|sums|memory|tables] [--units 8192] [--ids 20000000]
 
-The net whose memory is measured has 8 dense layers of `units`: with 8192 its weights, gradients and slots need 6 GiB,
-and the driver 8 GiB more. The table has `ids` rows of 16 numbers, which Adam trains: with 20 million it and its slots
-need 3.6 GiB.
+The memory benchmark uses 8 dense layers of width `units`. At 8192, weights, gradients and optimizer state need 6 GiB,
+and the driver 8 GiB more. The embedding table has `ids` rows of width 16. At 20 million, it needs 3.6 GiB including
+Adam's state.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ SPEC = DataSpec(features=("features",), label="label")
 WORKERS, LAYERS, ROWS, BATCH = 4, 8, 64, 128
 GIB = 1 << 30
 PAUSE_S, MICROBATCHES, UPDATES = 0.1, 8, 16
-DEPTH, WIDTH = 8, 1000  # of the net whose replicas sum their gradients
+DEPTH, WIDTH = 8, 1000  # for the gradient reduction benchmark
 
 
 def table(width: int, rows: int = ROWS) -> pa.Table:
@@ -45,13 +45,13 @@ def table(width: int, rows: int = ROWS) -> pa.Table:
 
 
 def layers_row(units: int) -> Row:
-    """The memory of a worker with two of 8 dense layers."""
+    """Measure the memory of a worker that holds 2 of 8 dense layers."""
     net = Sequential([layer for _ in range(LAYERS) for layer in (Dense(units), ReLU())] + [Dense(10)])
     return memory_row("a model", table(units), SPEC, net, ModelParallel(WORKERS), SGD(0.01, 0.9))
 
 
 def tables_row(ids: int) -> Row:
-    """The memory of a worker with a fourth of a table's rows."""
+    """Measure the memory of a worker that holds a quarter of an embedding table."""
     spec = DataSpec(("id",), "label", columns={"id": Category(hash=ids, dim=16)})
     rows = pa.table({"id": np.random.default_rng(0).integers(0, ids, ROWS), "label": np.arange(ROWS) % 10})
     return memory_row("a table", rows, spec, Sequential([Dense(10)]), AllReduce(shard_tables=True), Adam())
@@ -60,7 +60,7 @@ def tables_row(ids: int) -> Row:
 def memory_row(
     what: str, rows: pa.Table, spec: DataSpec, net: Sequential, strategy: Strategy, optimizer: Optimizer
 ) -> Row:
-    """The most resident memory of any of 4 workers, against what weights, gradients or slots take in all."""
+    """Compare the peak resident memory of 4 workers with the size of the whole training state."""
     training = Training(epochs=1, batch_size=ROWS // 4, steps_per_epoch=2)
     with tempfile.TemporaryDirectory() as folder:
         model = fit(
@@ -75,14 +75,14 @@ def memory_row(
         )
         most = max(seen.memory for seen in observed(folder))
     assert np.isfinite(model.history["loss"]).all()
-    whole = 3 * model.params.nbytes  # weights, gradients and one slot, or weights and two
+    whole = 3 * model.params.nbytes  # weights, gradients and one optimizer vector, or weights and two
     return Row.less_is_better(
         f"a worker's memory, of {what} of {whole / GIB:.1f} GiB on {WORKERS}", most / GIB, whole / GIB, "GiB"
     )
 
 
 def idle(stages: int, microbatches: int, updates: int, asynchronous: bool = False) -> float:
-    """The share of its passes in which a stage waits, in the mean, with so many updates in an epoch."""
+    """Measure the mean fraction of time that a pipeline stage is idle."""
     net = Sequential([*(Pause(PAUSE_S) for _ in range(stages)), Dense(10)])
     cuts = tuple(f"pause_{s}" for s in range(1, stages))
     model = fit(
@@ -99,7 +99,7 @@ def idle(stages: int, microbatches: int, updates: int, asynchronous: bool = Fals
 
 
 def idle_rows() -> list[Row]:
-    """Stages that wait for the end of each minibatch against (S - 1) / (M + S - 1), and against others that do not."""
+    """Compare the synchronous pipeline bubble with (S - 1) / (M + S - 1) and with an asynchronous pipeline."""
     rows = [
         Row.less_is_better(
             f"idle share of {stages} stages vs the formula",
@@ -114,7 +114,7 @@ def idle_rows() -> list[Row]:
 
 
 def sliced(strategy: Strategy, hosts: tuple[str, ...]) -> tuple[float, float]:
-    """Seconds of an update, and MB that a worker sends for it, of AlexNet's dense layers behind its convolutions."""
+    """Measure the seconds and the MB sent per worker for one update of an AlexNet-style network."""
     net = Sequential([Dense(4096), ReLU(), Dense(4096), ReLU(), Dense(1000)])
     training = Training(epochs=3, batch_size=BATCH, steps_per_epoch=2)
     with tempfile.TemporaryDirectory() as folder:
@@ -134,7 +134,7 @@ def sliced(strategy: Strategy, hosts: tuple[str, ...]) -> tuple[float, float]:
 
 
 def slices_rows() -> list[Row]:
-    """Slices of the dense layers against data parallelism, on four hosts with links of 1 Gbit/s."""
+    """Compare tensor-parallel dense layers with data parallelism, on four hosts with 1 Gbit/s links."""
     with throttled_hosts(WORKERS, "1gbit") as hosts:
         ours = sliced(ModelParallel(pipeline=1, tensor=WORKERS), tuple(hosts))
         rival = sliced(AllReduce("ring", bucket_mb=0), tuple(hosts))
@@ -143,7 +143,7 @@ def slices_rows() -> list[Row]:
 
 
 def update_s(strategy: Strategy, hosts: tuple[str, ...]) -> float:
-    """Seconds of an update of a net whose layers take their time, and have 4 MB of weights each."""
+    """Measure the seconds per update of a network with emulated compute time and 4 MB of weights per layer."""
     layers = [layer for _ in range(DEPTH) for layer in (Dense(WIDTH), Pause(PAUSE_S / 4))]
     model = fit(
         table(WIDTH, 2 * BATCH),
@@ -159,7 +159,7 @@ def update_s(strategy: Strategy, hosts: tuple[str, ...]) -> float:
 
 
 def sums_rows() -> list[Row]:
-    """Sums over replicas during the last backward pass, and compressed, against plain ones after it."""
+    """Compare overlapped and compressed gradient reduction with a plain reduction after the backward pass."""
     grids = {
         "2 replicas of 2 stages": {"pipeline": 2, "microbatches": 2, "cuts": (f"dense_{DEPTH}",)},
         "4 workers with slices of the last layers": {"pipeline": 1, "tensor": 4, "split": (f"dense_{2 * DEPTH}",)},

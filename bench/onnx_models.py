@@ -1,11 +1,10 @@
-"""How much of ONNX is read: small nets of PyTorch in every way of exporting them, and the operators' public test cases.
+"""Measure ONNX import coverage on exported PyTorch networks and on ONNX's operator test cases.
 
 python bench/onnx_models.py [--write tests/golden/onnx] [--verbose]
 
-Each net is exported by both exporters of the installed torch, for any number of rows and for two, read, and compared
-with what torch computes (to 1e-5). A case counts as passed where the network gives what the standard asks for (to
-1e-3, as there). `--write` keeps the nets, without what only people read, for the tests that run without torch. Needs
-torch and onnxscript.
+Each network is exported by both PyTorch exporters, with a dynamic batch size and a batch size of 2, then imported and
+compared with PyTorch to 1e-5. An operator case passes if it matches the expected output to ONNX's tolerance of 1e-3.
+`--write` saves the networks, without metadata, for tests that run without torch. Needs torch and onnxscript.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ WAYS = [(exporter, rows) for exporter in ("dynamo", "script") for rows in ("any"
 
 
 def exported(net: Any, x: Any, exporter: str, rows: str) -> Any:
-    """The ONNX model that one of torch's exporters makes, for any number of rows or for that of x."""
+    """Export a PyTorch network to ONNX, with a dynamic batch size or with that of x."""
     options: dict[str, Any] = {"input_names": ["x"], "output_names": ["y"], "verbose": False}
     if exporter == "dynamo":
         options |= {"external_data": False}
@@ -50,7 +49,7 @@ def exported(net: Any, x: Any, exporter: str, rows: str) -> Any:
 
 
 def stripped(model: Any) -> Any:
-    """The model without notes and inferred shapes, its tensors and nodes with short names."""
+    """Shrink an ONNX model by removing metadata and inferred shapes and by shortening names."""
     graph = model.graph
     names = {"": "", "x": "x", "y": "y"}
     for place, name in enumerate([w.name for w in graph.initializer] + [o for n in graph.node for o in n.output]):
@@ -69,7 +68,7 @@ def stripped(model: Any) -> Any:
 
 
 def nets(folder: Path | None, verbose: bool) -> None:
-    """Print how many nets are read right, in each way of exporting them."""
+    """Print how many networks import correctly for each export method."""
     right: Counter[str] = Counter()
     for name, (make, samples) in NETS.items():
         torch.manual_seed(0)
@@ -91,9 +90,9 @@ def nets(folder: Path | None, verbose: bool) -> None:
 
 
 def cases(verbose: bool) -> None:
-    """Print how many public test cases of the operators that are read pass."""
-    found, passed, wrong = claimed(), 0, 0
-    for case in found:
+    """Print how many of ONNX's test cases pass for the supported operators."""
+    supported, passed, wrong = claimed(), 0, 0
+    for case in supported:
         try:
             reasons = refusals(case)
         except AssertionError as e:
@@ -101,7 +100,8 @@ def cases(verbose: bool) -> None:
         passed += not reasons
         if reasons and verbose:
             print(f"{case.name}: {reasons[0]}")
-    print(f"public cases: {passed} of {len(found)} pass, {len(found) - passed - wrong} are refused, {wrong} are wrong")
+    rejected = len(supported) - passed - wrong
+    print(f"public cases: {passed} of {len(supported)} pass, {rejected} are rejected, {wrong} are wrong")
 
 
 def main() -> None:
@@ -110,7 +110,7 @@ def main() -> None:
     parser.add_argument("--write", type=Path, metavar="FOLDER", help="keep the exported nets there")
     parser.add_argument("--verbose", action="store_true", help="say why models are refused")
     options = parser.parse_args()
-    logging.disable(logging.WARNING)  # of the exporters
+    logging.disable(logging.WARNING)  # the exporters are noisy
     if options.write:
         options.write.mkdir(parents=True, exist_ok=True)
     nets(options.write, options.verbose)

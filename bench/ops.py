@@ -1,13 +1,12 @@
-"""Training throughput of the operator core against PyTorch on the same CPU: forward, backward and update, in float32.
+"""Compare float32 training throughput (forward, backward and update) with PyTorch on the same CPU.
 
 python bench/ops.py [NET ...] [--threads 1] [--seconds 8] [--quick] [--as-set] [--json FILE]
 
-Both sides train the same nets on the same batches, a few steps in turn, each in a process of its own as a user would
-have it: ours keeps freed memory as a worker does, and runs compiled kernels if they are ready (SPARKDL_COMPILED=0 for
-NumPy's); torch in the faster of its two layouts. Memory is the most that a process ever had beyond its beginning.
+Both libraries train the same networks on the same batches in separate processes, alternating every few steps. sparkdl
+retains freed memory as a worker does, and uses compiled kernels if they are ready (SPARKDL_COMPILED=0 selects NumPy).
+PyTorch uses the faster of its two memory formats. Memory is the peak above the process's initial level.
 
-Where the environment has NumPy's OpenBLAS run the kernels of another processor than this one (OPENBLAS_CORETYPE), that
-does not count, unless --as-set says so.
+OPENBLAS_CORETYPE can force kernels for another processor, so it is ignored unless --as-set is given.
 """
 
 from __future__ import annotations
@@ -34,42 +33,42 @@ from _sides import Side
 from report import Row, arguments, report
 from threadpoolctl import threadpool_info
 
-SETTLING = 0.02  # seconds of steps that do not count
+SETTLING = 0.02  # warm-up seconds per turn
 
 
 def medians(sides: list[Callable[[], float]], seconds: float, turn: int = 4) -> list[float]:
-    """Median seconds of each side's step, which says how long it took, in turn for `seconds`, at least twice.
+    """Alternate self-timing step functions for `seconds`, at least twice, and return each median time.
 
-    The first steps of a turn do not count: caches are cold, and the other side's threads may still wait actively.
+    The first steps of each turn are discarded: caches are cold and the other library's threads may still be spinning.
     """
     times: list[list[float]] = [[] for _ in sides]
     end = time.perf_counter() + seconds
     while time.perf_counter() < end or len(times[-1]) < 2 * turn:
-        for side, found in zip(sides, times, strict=True):
+        for side, samples in zip(sides, times, strict=True):
             settled = 0.0
             while settled < SETTLING:
                 settled += side()
-            found.extend(side() for _ in range(turn))
-    return [statistics.median(found) for found in times]
+            samples.extend(side() for _ in range(turn))
+    return [statistics.median(samples) for samples in times]
 
 
 def gemm_peak(size: int = 1024) -> float:
-    """Operations a second of NumPy's own matrix product."""
+    """Measure the FLOP/s of NumPy's matrix multiplication."""
     a = np.ones((size, size), np.float32)
     return 2 * size**3 / min(timeit.repeat(lambda: a @ a, number=1, repeat=10))
 
 
-def products() -> str:
-    """Which library multiplies NumPy's matrices, and for which processors it was written."""
-    found = next((lib for lib in threadpool_info() if lib["user_api"] == "blas"), None)
-    if found is None:
+def describe_blas() -> str:
+    """Describe NumPy's BLAS library and its target architecture."""
+    blas = next((lib for lib in threadpool_info() if lib["user_api"] == "blas"), None)
+    if blas is None:
         return "a library that says nothing of itself"
     set_by_hand = " as OPENBLAS_CORETYPE says" if "OPENBLAS_CORETYPE" in os.environ else ""
-    return f"{found['internal_api']} {found['version']} for {found.get('architecture', 'any processor')}{set_by_hand}"
+    return f"{blas['internal_api']} {blas['version']} for {blas.get('architecture', 'any processor')}{set_by_hand}"
 
 
 def measure(name: str, seconds: float, threads: int) -> tuple[Row, Row]:
-    """Samples a second, and peak memory, of both sides on one net."""
+    """Measure both libraries' throughput and peak memory on one network."""
     entry = SUITE[name]
     kinds = ["ours", "torch"] + (["torch channels last"] if len(entry.in_shape) == 3 else [])
     sides = [Side(kind, name, threads) for kind in kinds]
@@ -84,15 +83,15 @@ def main() -> None:
     """Measure and print."""
     parser = arguments(__doc__ or "")
     parser.add_argument("nets", nargs="*", metavar="NET", help=f"of {', '.join(SUITE)}; all if none is named")
-    parser.add_argument("--threads", type=int, default=1, help="of each side")
-    parser.add_argument("--seconds", type=float, default=8, help="for each net")
+    parser.add_argument("--threads", type=int, default=1, help="threads per library")
+    parser.add_argument("--seconds", type=float, default=8, help="measurement time per network")
     parser.add_argument("--as-set", action="store_true", help="leave OPENBLAS_CORETYPE as the environment has it")
     parser.add_argument("--quick", action="store_true", help="one second for each net")
     args = parser.parse_args()
     if unknown := set(args.nets) - set(SUITE):
         parser.error(f"unknown nets {', '.join(sorted(unknown))}; there are {', '.join(SUITE)}")
     rows, memory, peak = [], [], gemm_peak()
-    print(f"NumPy multiplies with {products()}, at {peak / 1e9:.0f} GFLOP/s")
+    print(f"NumPy multiplies with {describe_blas()}, at {peak / 1e9:.0f} GFLOP/s")
     for name in args.nets or SUITE:
         row, mb = measure(name, 1 if args.quick else args.seconds, args.threads)
         entry = SUITE[name]

@@ -1,12 +1,11 @@
-"""The planner beside real fits: seconds of a step as predicted from its measurements, and as they were.
+"""Compare the planner's predicted step times with real fits.
 
 python bench/planner.py [--workers 1 2 4] [--nets NAME ...] [--modes NAME ...] [--rounds N] [--json FILE]
 
-For each number of workers Spark runs with so many task slots on this machine. The planner measures it as it would any
-cluster, and then the same session trains. Others who share the machine slow it down for seconds at a time, at worst by
-half. So both are done in turn, several times, and of each the shortest time counts, which was disturbed least.
-
-At the end, for each network: how fast the setting is that the plan takes for the fastest, to the one that was.
+For each worker count, local Spark starts with that many task slots. The planner measures it like any cluster, then the
+same session trains. Other load can slow a shared machine for seconds at a time, so planning and training alternate
+several times and the shortest time of each counts. The summary compares, per network, the configuration that the
+planner chose with the one that was fastest.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from sparkdl.planner.scaling import rows_under
 from sparkdl.planner.spark import measured
 from sparkdl.planner.task import planned_task
 
-# By name the network, the shape of a sample, and updates of an epoch.
+# name -> (network, sample shape, updates per epoch)
 NETS: dict[str, tuple[dict[str, Any], list[int], int]] = {
     "lenet5": ({"name": "lenet5"}, [28, 28, 1], 25),
     "mlp": ({"name": "mlp", "hidden": [512, 512]}, [28, 28, 1], 50),
@@ -41,12 +40,12 @@ NETS: dict[str, tuple[dict[str, Any], list[int], int]] = {
 PIPELINE = "pipeline"  # two stages of a model
 MODES = ("allreduce", "model_averaging", "gossip", PIPELINE, "parameter_server", "tree_aggregate")
 BATCH = 64
-EPOCHS, TRIED = 6, 2  # epochs; the first ones do not count, in which modes try out their settings
+EPOCHS, TRIED = 6, 2  # epochs; the first ones are discarded because strategies autotune in them
 CLOSE = 0.1
 
 
 class Case(NamedTuple):
-    """What is planned and trained."""
+    """One configuration to plan and train."""
 
     net: str
     mode: str
@@ -57,7 +56,7 @@ class Case(NamedTuple):
 
 
 def table(net: str, mode: str) -> dict[str, Any]:
-    """A configuration with random samples."""
+    """Build a configuration with synthetic data."""
     model, shape, steps = NETS[net]
     data = {"features": ["x"], "label": "y", "shape": shape, "synthetic": steps * BATCH, "classes": [*range(10)]}
     steps = min(steps, 10) if mode == "tree_aggregate" else steps
@@ -69,8 +68,10 @@ def table(net: str, mode: str) -> dict[str, Any]:
     }
 
 
-def compared(spark: SparkSession, workers: int, net: str, modes: list[str]) -> Iterator[tuple[Case, float, float]]:
-    """Seconds of a step, real and predicted, in each mode."""
+def compare_step_times(
+    spark: SparkSession, workers: int, net: str, modes: list[str]
+) -> Iterator[tuple[Case, float, float]]:
+    """Measure the real and predicted step time of each strategy."""
     config = from_dict(table(net, modes[0]))
     data, task = sources(config.data, spark)[0].persist(), planned_task(config)
     conditions = measured(spark, config, task)
@@ -85,10 +86,10 @@ def compared(spark: SparkSession, workers: int, net: str, modes: list[str]) -> I
     data.unpersist()
 
 
-def choices(found: dict[Case, tuple[float, float]]) -> Iterator[Row]:
-    """For each network, seconds of a step in the setting that is planned to be the fastest, and in the one that was."""
-    for net in dict.fromkeys(case.net for case in found):
-        own = {case: times for case, times in found.items() if case.net == net}
+def choices(timings: dict[Case, tuple[float, float]]) -> Iterator[Row]:
+    """Compare each network's step time in the planner's choice and in the fastest configuration."""
+    for net in dict.fromkeys(case.net for case in timings):
+        own = {case: times for case, times in timings.items() if case.net == net}
         planned, fastest = (min(own, key=lambda case: own[case][i]) for i in (1, 0))
         ours, best = own[planned][0], own[fastest][0]
         yield Row(f"{planned}; fastest {fastest.mode}, {fastest.workers}", ours, best, best / ours, "s")
@@ -102,25 +103,25 @@ def main() -> None:
     parser.add_argument("--modes", nargs="+", default=list(MODES), choices=MODES, metavar="NAME")
     parser.add_argument("--rounds", type=int, default=3)
     args = parser.parse_args()
-    found: dict[Case, tuple[float, float]] = {}
+    timings: dict[Case, tuple[float, float]] = {}
     print("seconds of a step measured, predicted, ratio; measured and predicted in all rounds, in ms")
     for workers in args.workers:
         builder = SparkSession.builder.master(f"local[{workers}]").config("spark.ui.enabled", "false")
         spark = builder.config("spark.log.level", "OFF").getOrCreate()
-        modes = args.modes if workers > 1 else args.modes[:1]  # a worker alone does the same in all
+        modes = args.modes if workers > 1 else args.modes[:1]  # all strategies are equivalent on one worker
         for net in args.nets:
             rounds: dict[Case, list[tuple[float, float]]] = {}
             for _ in range(args.rounds):
-                for case, real_s, planned_s in compared(spark, workers, net, modes):
+                for case, real_s, planned_s in compare_step_times(spark, workers, net, modes):
                     rounds.setdefault(case, []).append((real_s, planned_s))
             for case, times in rounds.items():
-                real_s, planned_s = found[case] = tuple(map(min, zip(*times, strict=True)))
+                real_s, planned_s = timings[case] = tuple(map(min, zip(*times, strict=True)))
                 each = ", ".join(f"{1e3 * real:.3g} {1e3 * planned:.3g}" for real, planned in times)
                 print(f"  {case!s:<32} {real_s:8.4f} {planned_s:8.4f} {planned_s / real_s:6.3f}  ({each})", flush=True)
         spark.stop()
-    rows = [Row(str(case), real_s, planned_s, planned_s / real_s, "s") for case, (real_s, planned_s) in found.items()]
+    rows = [Row(str(case), real_s, planned_s, planned_s / real_s, "s") for case, (real_s, planned_s) in timings.items()]
     print()
-    report([*rows, *choices(found)], args.json)
+    report([*rows, *choices(timings)], args.json)
     print(f"{sum(abs(row.ratio - 1) <= CLOSE for row in rows)} of {len(rows)} within {CLOSE:.0%}")
 
 

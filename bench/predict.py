@@ -2,11 +2,10 @@
 
 python bench/predict.py [--nets mlp cnn tabular] [--runs 5] [--master local[2]] [--json FILE]
 
-Both sides read the same files and have the same weights, and one thread for each task. Beside each stands a query whose
-function looks at no column and gives constants: what it takes is Spark's, and the rest is the time of the net, with
-what makes its input of columns. Of each network there is also the one with int8 weights, beside ours in float32. Times
-are processor time of the JVM and its Python workers, which other work on the machine changes least; queries take turns,
-and the fastest run of each counts. Needs the extra `onnx` and onnxruntime.
+Both implementations use the same files and weights, with one thread per task. Each also runs a baseline query that
+returns constants, which measures Spark's overhead; the remainder is preprocessing and inference. Int8 weights are
+compared with sparkdl's float32. Times are CPU time of the JVM and its Python workers, which is least sensitive to other
+load. Queries alternate, and the fastest run of each counts. Needs the extra `onnx` and onnxruntime.
 """
 
 from __future__ import annotations
@@ -44,28 +43,28 @@ from sparkdl.nn import zoo
 __all__ = ["main"]
 
 INCOME = Path(__file__).resolve().parents[1] / "data/income/train.csv"
-FILES = 4  # of equal size, so that all tasks have the same to do
+FILES = 4  # equal sizes balance the tasks
 TICKS = os.sysconf("SC_CLK_TCK")  # a second
 
 
 class Case(NamedTuple):
-    """A trained model, rows for it, and how many a query scores."""
+    """A trained model, its input rows, and the number of rows that a query scores."""
 
     model: sparkdl.TrainedModel
     table: pa.Table
     rows: int
 
 
-def of_images(net: Any, shape: tuple[int, ...], rows: int) -> Case:
-    """Random bytes, as a column of arrays."""
+def build_image_case(net: Any, shape: tuple[int, ...], rows: int) -> Case:
+    """Build a case with random images in an array column."""
     pixels = np.random.default_rng(0).integers(0, 256, (2000, math.prod(shape)), dtype=np.int16)
     table = pa.table({"pixels": list(pixels), "label": np.arange(2000) % 10})
     spec = sparkdl.DataSpec(("pixels",), "label", shape=shape, scale=1 / 255)
     return Case(sparkdl.fit(table, net, spec, training=sparkdl.Training(epochs=1), workers=1), table, rows)
 
 
-def of_income() -> Case:
-    """The default network for tables, of the size that it has for 10,000 rows or more."""
+def build_income_case() -> Case:
+    """Build a case with the default tabular network, sized for 10,000 rows or more."""
     table = pc.read_csv(INCOME)
     spec = sparkdl.DataSpec(tuple(name for name in table.column_names if name != "income"), "income")
     recipe = sparkdl.api.training.presets.TabularRecipe({"members": 4, "hidden": 128})
@@ -73,14 +72,14 @@ def of_income() -> Case:
 
 
 CASES: dict[str, Callable[[], Case]] = {
-    "mlp": lambda: of_images(zoo.mlp((784,), 10, hidden=(1024, 1024)), (784,), 40_000),
-    "cnn": lambda: of_images(zoo.cnn((28, 28, 1), 10), (28, 28, 1), 20_000),
-    "tabular": of_income,
+    "mlp": lambda: build_image_case(zoo.mlp((784,), 10, hidden=(1024, 1024)), (784,), 40_000),
+    "cnn": lambda: build_image_case(zoo.cnn((28, 28, 1), 10), (28, 28, 1), 20_000),
+    "tabular": build_income_case,
 }
 
 
 def onnx_predictor(path: str, names: tuple[str, ...]) -> Callable[..., np.ndarray]:
-    """What a user of `predict_batch_udf` writes: columns as NumPy arrays in, probabilities out."""
+    """Build a typical `predict_batch_udf` function that maps NumPy columns to probabilities."""
     import onnxruntime
     import pandas as pd
 
@@ -101,19 +100,19 @@ def onnx_predictor(path: str, names: tuple[str, ...]) -> Callable[..., np.ndarra
 
 
 def constant_predictor(classes: int, columns: int) -> Callable[..., np.ndarray]:
-    """The same without a net."""
+    """Build a baseline `predict_batch_udf` function that returns constants."""
     return with_parameters(lambda *given: np.zeros((len(given[0]), classes), np.float32), columns)
 
 
 def with_parameters(function: Any, count: int) -> Callable[..., np.ndarray]:
-    """The function with a parameter for each column, which `predict_batch_udf` counts."""
+    """Give a function one parameter per column, because `predict_batch_udf` inspects its signature."""
     kind = inspect.Parameter.POSITIONAL_ONLY
     function.__signature__ = inspect.Signature([inspect.Parameter(f"c{i}", kind) for i in range(count)])
     return function  # type: ignore[no-any-return]
 
 
 def constant_function(function: Any, kind: T.StructType) -> Any:
-    """In place of our function with the net, one of the same type that gives constants."""
+    """Build a baseline for sparkdl's scoring function that returns constants of the same type."""
     blank = {T.DoubleType(): 0.0, T.StringType(): ""}
     row = pa.array([{f.name: blank.get(f.dataType, [0.0, 1.0]) for f in kind}])
 
@@ -124,7 +123,7 @@ def constant_function(function: Any, kind: T.StructType) -> Any:
 
 
 def queries(case: Case, df: DataFrame, path: str) -> dict[str, DataFrame]:
-    """Ours and theirs, each with its net and without."""
+    """Build the sparkdl and onnxruntime queries, each with its constant baseline."""
     model, names = case.model, case.model.data.spec.features
     model.save_onnx(path, input_dtype="float32")
     udf = partial(
@@ -143,7 +142,7 @@ def queries(case: Case, df: DataFrame, path: str) -> dict[str, DataFrame]:
 
 
 def processor_seconds() -> float:
-    """Of all processes below this one, such as the JVM and its workers, those that have ended included."""
+    """Return the CPU seconds of all descendant processes, including those that have exited."""
     parents, seconds = dict[int, int](), dict[int, float]()
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
@@ -162,11 +161,11 @@ def processor_seconds() -> float:
     return sum(seconds[pid] for pid in parents if pid != os.getpid() and ours(pid))
 
 
-def measured(found: dict[str, DataFrame], runs: int) -> dict[str, float]:
-    """Processor time of each query: the fastest of so many runs, after one to warm up."""
-    best = dict.fromkeys(found, math.inf)
+def measure_queries(frames: dict[str, DataFrame], runs: int) -> dict[str, float]:
+    """Return each query's lowest CPU time over several runs, after one warm-up run."""
+    best = dict.fromkeys(frames, math.inf)
     for run in range(runs + 1):
-        for name, df in found.items():
+        for name, df in frames.items():
             before = processor_seconds()
             df.write.format("noop").mode("overwrite").save()
             if run:
@@ -182,7 +181,7 @@ def rows_of(spark: SparkSession, name: str, runs: int) -> Iterator[Row]:
         os.mkdir(f"{folder}/rows")
         for i in range(FILES):
             pq.write_table(part, f"{folder}/rows/{i}.parquet")
-        seconds = measured(queries(case, spark.read.parquet(f"{folder}/rows"), f"{folder}/model.onnx"), runs)
+        seconds = measure_queries(queries(case, spark.read.parquet(f"{folder}/rows"), f"{folder}/model.onnx"), runs)
     each = {query: 1e6 * value / case.rows for query, value in seconds.items()}
     yield Row.more_is_better(name, 1e6 / each["ours"], 1e6 / each["theirs"], "rows/s of one core")
     yield Row.less_is_better("  of that Spark", each["ours without"], each["theirs without"], "us a row")
@@ -199,7 +198,7 @@ def main() -> None:
     """Measure and print."""
     parser = arguments((__doc__ or "").partition("\n")[0])
     parser.add_argument("--nets", nargs="+", choices=CASES, default=list(CASES))
-    parser.add_argument("--runs", type=int, default=5, help="of each query, besides one to warm up")
+    parser.add_argument("--runs", type=int, default=5, help="timed runs per query")
     parser.add_argument("--master", default="local[2]")
     args = parser.parse_args()
     os.environ.setdefault("PYSPARK_PYTHON", sys.executable)

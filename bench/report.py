@@ -1,4 +1,4 @@
-"""What every benchmark shares: one row a comparison, a table, `--json FILE`, medians of alternating runs."""
+"""Shared benchmark helpers: result rows, alternating timing, and text and JSON reports."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ DATA = Path(os.environ.get("SPARKDL_DATA", "datasets"))  # README.md in this fol
 
 @dataclass(frozen=True)
 class Row:
-    """One comparison, both sides measured in the same run; ratio > 1 says that ours is better."""
+    """One comparison with a rival, measured in the same run. A ratio above 1 favors sparkdl."""
 
     name: str
     ours: float
@@ -29,19 +29,19 @@ class Row:
 
     @classmethod
     def less_is_better(cls, name: str, ours: float, rival: float, unit: str) -> Row:
-        """For times and sizes."""
+        """Build a row for a time or a size."""
         return cls(name, ours, rival, rival / ours, unit)
 
     @classmethod
     def more_is_better(cls, name: str, ours: float, rival: float, unit: str) -> Row:
-        """For rates."""
+        """Build a row for a rate or a score."""
         return cls(name, ours, rival, ours / rival, unit)
 
 
 def alternate(
     ours: Callable[[], object], rival: Callable[[], object], runs: int, warm_up: int = 1
 ) -> tuple[float, float]:
-    """Median seconds of each side, run in turn after `warm_up` runs of both, so that a noisy spell strikes both."""
+    """Return both functions' median seconds after `warm_up` runs, alternating so that noise affects both."""
     seconds: tuple[list[float], list[float]] = ([], [])
     for run in range(runs + warm_up):
         for side, times in zip((ours, rival), seconds, strict=True):
@@ -53,14 +53,14 @@ def alternate(
 
 
 def arguments(description: str) -> argparse.ArgumentParser:
-    """A parser that knows --json."""
+    """Create an argument parser with the --json option."""
     parser = argparse.ArgumentParser(description=description)
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the rows there as JSON too")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to this file")
     return parser
 
 
 def report(rows: Iterable[Row], json_path: Path | None) -> None:
-    """Print the rows as a table; write them as JSON where asked to."""
+    """Print the rows as a table, and optionally write them to a JSON file."""
     rows = list(rows)
     width = max(len(row.name) for row in rows)
     print(f"{'':{width}}  {'ours':>12}  {'rival':>12}  {'ratio':>7}  unit")

@@ -1,15 +1,14 @@
-"""The simulator beside real fits of 2 to 8 processes: seconds of a step, measured and simulated.
+"""Compare simulated step times with real fits on 2 to 8 processes.
 
 python bench/simulator.py [--rate 200mbit] [--processes 2 4 8] [--modes NAME ...] [--tcp reno] [--json FILE]
 
-Each process is a host of its own, a network namespace whose link has the given rate (needs root). A local step sleeps,
-for as long each time or for random times, so that the machine's few cores are not what is measured. The simulator is
-given those times, the links as they were measured on the same networks, and what a local step takes besides, which a
-fit tells whose processes meet nobody. Run one benchmark of namespaces at a time: they use the same addresses.
+Each process runs in its own network namespace with the given link rate (needs root). Compute is emulated by constant or
+random sleeps, so the core count does not matter. The simulator receives those times, the measured links, and the
+per-step overhead of a fit without communication. Run one namespace benchmark at a time.
 
-The links' congestion control is Reno, behind deep queues. With BBR, a connection that has rested for some 0.2 s moves
-2 MB a third slower than one in use, which the cost model does not know: ways that change partners (butterflies, trees)
-then take longer than simulated (`--tcp bbr`).
+The links use Reno congestion control with deep queues. With `--tcp bbr`, a connection that was idle for about 0.2 s
+sends 2 MB a third slower than an active one. The cost model ignores this, so algorithms that change partners
+(butterflies, trees) then take longer than simulated.
 """
 
 from __future__ import annotations
@@ -71,23 +70,23 @@ TIMES = {"constant": Compute(SLEEP_S), "lognormal": Compute(SLEEP_S, "lognormal"
 
 
 class Replayed:
-    """Compute times that were slept, (steps, processes), with what a local step takes besides."""
+    """Replays recorded sleep times (steps, processes), plus the per-step overhead."""
 
     def __init__(self, slept_s: np.ndarray, besides_s: float) -> None:
         self.table, self.at = slept_s + besides_s, 0
         self.seconds = float(self.table.mean())
 
     def draw(self, rng: np.random.Generator, workers: int, steps: int) -> np.ndarray:
-        """The next rows, from the first one on again after the last."""
+        """Return the next recorded steps, wrapping around at the end."""
         rows = np.arange(self.at, self.at + steps) % len(self.table)
         self.at += steps
         return self.table[rows]
 
 
-def measured(
+def measure_fit(
     strategy: Strategy, compute: Compute, backend: ProcessBackend, processes: int, data: pa.Table
 ) -> tuple[float, np.ndarray]:
-    """Seconds of a step of a real fit, by the steps of all its processes once it has warmed up; what they slept."""
+    """Run a real fit. Return its seconds per step after warm-up and the recorded sleep times."""
     with tempfile.TemporaryDirectory() as folder:
         net = Sequential([Sleeper(compute, BALLAST, folder), Dense(2)])
         training = Training(epochs=1, batch_size=ROWS * processes, steps_per_epoch=WARM_UP + STEPS + 1)
@@ -108,7 +107,7 @@ def measured(
 
 
 def measure(hosts: list[str], folder: Path) -> Path:
-    """The file of links that processes on these hosts measure."""
+    """Measure the links between the hosts and return the file with the results."""
     context = multiprocessing.get_context("spawn")
     path, secret = folder / f"links-{len(hosts)}.toml", secrets.token_bytes(32)
     ranks = [
@@ -148,18 +147,18 @@ def _by_files(folder: Path, rank: int, size: int) -> Callable[[str], list[str]]:
     return allgather
 
 
-def compared(args: argparse.Namespace, processes: int, data: pa.Table, folder: Path) -> list[Row]:
-    """A row for each mode and kind of compute times, printed as they come."""
+def compare_step_times(args: argparse.Namespace, processes: int, data: pa.Table, folder: Path) -> list[Row]:
+    """Compare and print real and simulated times for each strategy and compute time distribution."""
     rows = []
     with throttled_hosts(processes, args.rate, QUEUE, args.tcp) as hosts:
         link = links_at(measure(hosts, folder)).between.link
         print(f"{processes} hosts: {1e6 * link.alpha:.0f} us, {8e-9 / link.beta:.3f} Gbit/s,", end=" ", flush=True)
         backend = ProcessBackend(processes, Enter(tuple(hosts)), DRIVER)
-        alone_s, _ = measured(ALONE, TIMES["constant"], backend, processes, data)
+        alone_s, _ = measure_fit(ALONE, TIMES["constant"], backend, processes, data)
         print(f"{1e3 * alone_s:.1f} ms of a local step; seconds of a step measured, simulated, ratio")
         for name in args.modes:
             for kind, compute in TIMES.items():
-                real, slept = measured(MODES[name], compute, backend, processes, data)
+                real, slept = measure_fit(MODES[name], compute, backend, processes, data)
                 local: Any = Replayed(slept, alone_s - SLEEP_S)
                 mode, nbytes = MODES[name].simulated(processes), 4 * (BALLAST + 18)
                 through = simulate(mode, Cluster(processes, link), local, nbytes, steps=len(slept)).throughput
@@ -171,7 +170,7 @@ def compared(args: argparse.Namespace, processes: int, data: pa.Table, folder: P
 def main() -> None:
     """Measure, simulate and print."""
     parser = arguments(__doc__ or "")
-    parser.add_argument("--rate", default="200mbit", help="of the links, as tc understands it")
+    parser.add_argument("--rate", default="200mbit", help="link rate in tc syntax")
     parser.add_argument("--processes", type=int, nargs="+", default=[2, 4, 8])
     parser.add_argument("--modes", nargs="+", default=list(MODES), choices=list(MODES), metavar="NAME")
     parser.add_argument("--tcp", default="reno", help="congestion control of the links")
@@ -180,7 +179,7 @@ def main() -> None:
         sys.exit("throttled links need root, `ip` and `tc`")
     data = pa.Table.from_batches(synthetic(ROWS * max(args.processes) * (WARM_UP + STEPS + 2), (8,), 2, seed=0))
     with tempfile.TemporaryDirectory() as folder:
-        rows = [row for processes in args.processes for row in compared(args, processes, data, Path(folder))]
+        rows = [row for processes in args.processes for row in compare_step_times(args, processes, data, Path(folder))]
     print()
     report(rows, args.json)
     worst = max(rows, key=lambda row: abs(row.ratio - 1))

@@ -1,4 +1,4 @@
-"""What Spark costs: a training step against a bare treeAggregate, ingest against df.rdd, memory against its share.
+"""Measure Spark overhead: step time against treeAggregate, ingestion against df.rdd, and worker memory.
 
 python bench/spark_step.py [--json FILE] [--master local[2]] [--rows N]
 """
@@ -40,11 +40,11 @@ DIGITS = Path(__file__).resolve().parents[1] / "data/digits/train.parquet"
 SPEC = DataSpec(features=("features",), label="label")
 WORKERS = 2
 RUNS = 7
-SHARE = 256 << 20  # bytes that a worker may have, for the memory row
+SHARE = 256 << 20  # memory budget per worker, in bytes
 
 
 def step_row(spark: SparkSession) -> Row:
-    """One update of a 10 MB model on small minibatches, and rdd.treeAggregate of vectors of its size."""
+    """Compare one update of a 10 MB model with rdd.treeAggregate on vectors of the same size."""
     table = pa.Table.from_batches(synthetic(2000, (784,), 10, seed=0))
     net = mlp((784,), 10, hidden=(1380, 1024))
     model = Model(net, SoftmaxCrossEntropy(), (784,))
@@ -81,7 +81,7 @@ def _add(a: Any, b: Any) -> Any:
 
 
 def ingest_row(spark: SparkSession, rows: int, folder: Path) -> Row:
-    """A DataFrame of images (the shipped digits, enlarged to 28 x 28) into one file a worker, both ways."""
+    """Compare sparkdl and df.rdd at writing 28 x 28 images from a DataFrame to one file per worker."""
     path = str(folder / "images")
     digits = pq.read_table(DIGITS)
     small = np.array(digits["pixels"].to_pylist(), np.int16).reshape(-1, 8, 8) * 15
@@ -115,7 +115,7 @@ def _write(folder: str, part: int, rows: Iterator[Any]) -> Iterator[int]:
 
 
 def memory_row(spark: SparkSession, folder: Path) -> Row:
-    """The most memory that a worker ever had, interpreter and mapped pages included, on a shard of 4 x SHARE."""
+    """Measure a worker's peak resident memory on a shard of 4 x SHARE bytes."""
     width = 4096
     path = str(folder / "large")
     spark.range(0, 4 * SHARE // width, numPartitions=8).selectExpr(
@@ -129,14 +129,14 @@ def memory_row(spark: SparkSession, folder: Path) -> Row:
 
 
 def _workers() -> Iterator[int]:
-    """Python workers on this machine, those of the spooling and those of the training."""
+    """Find the Python workers on this machine, for both ingestion and training."""
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit() and b"pyspark.daemon" in (entry / "cmdline").read_bytes():
             yield int(entry.name)
 
 
 def _high_water(pid: int) -> int:
-    """Highest resident bytes so far, interpreter and mapped pages included."""
+    """Return a process's peak resident bytes, including the interpreter and mapped pages."""
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     return next(int(line.split()[1]) << 10 for line in lines if line.startswith("VmHWM"))
 
@@ -145,7 +145,7 @@ def main() -> None:
     """Measure and print."""
     parser = arguments(__doc__ or "")
     parser.add_argument("--master", default="local[2]")
-    parser.add_argument("--rows", type=int, default=60_000, help="of the ingest trial")
+    parser.add_argument("--rows", type=int, default=60_000, help="number of rows to ingest")
     args = parser.parse_args()
     os.environ.update(PYSPARK_PYTHON=sys.executable, SPARK_LOCAL_IP="127.0.0.1")
     spark = (

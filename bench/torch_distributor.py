@@ -1,10 +1,10 @@
-"""A whole job, from the call to the trained model, against TorchDistributor on the same local cluster.
+"""Compare end-to-end training time with TorchDistributor on the same local cluster.
 
 python bench/torch_distributor.py [--json FILE] [--rows N] [--epochs N]
 
 Both sides train the same CNN on the same images (the shipped digits, enlarged to 28 x 28), with the same global batch
 and number of epochs, on two executors of one core. PyTorch reads the Parquet file by itself and keeps it in memory;
-ours takes the DataFrame and spools it. Needs torch: pip install -e .[bench].
+ours takes the DataFrame and shards it. Needs torch: pip install -e .[bench].
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def images(path: str, rows: int) -> None:
 
 
 def torch_job(path: str, epochs: int) -> float:
-    """One rank of the rival; returns the loss of the last minibatch."""
+    """Train one PyTorch rank and return the loss of the last minibatch."""
     import torch
     import torch.distributed as dist
     from torch import nn

@@ -1,12 +1,11 @@
-"""Successive halving against random search: the same settings, the same rows, of the census of 1994.
+"""Compare successive halving with random search on the UCI Adult data set.
 
 python bench/tuning.py [--rows 4000] [--trials 64] [--epochs 8] [--seeds 1] [--data DIR] [--json FILE]
 
-Both try the same settings of a network of dense layers, from a space as wide as one who knows nothing would make it.
-Random search trains each to the end, halving the best ones alone. Rows are drawn from the training rows of Adult (UCI);
-its own test rows judge both. What counts is how good the best trial is, and how many epochs all trials together took: a
-trial that goes on counts what it adds. "for the same epochs" is the best of as many random trials as halving's epochs
-pay for.
+Both try the same MLP hyperparameters from a deliberately wide space. Random search trains every trial to completion,
+and halving only the best. They train on a sample of Adult's training set and are evaluated on its test set. The report
+gives the best trial's quality and the total epochs; a resumed trial counts only its additional epochs. "for the same
+epochs" is the best of the random trials that fit into halving's epoch budget.
 """
 
 from __future__ import annotations
@@ -40,16 +39,18 @@ SPACE = {
 
 
 def network(in_shape: nn.Shape, classes: int, units: int, depth: int, dropout: float) -> nn.Layer:
-    """Dense layers."""
+    """Build the MLP to tune."""
     hidden = [layer for _ in range(depth) for layer in (nn.Dense(units), nn.ReLU(), nn.Dropout(dropout))]
     return nn.Sequential((*hidden, nn.Dense(classes)))
 
 
-def compared(train: pa.Table, test: pa.Table, trials: int, epochs: int, seed: int) -> Mapping[str, tuple[float, float]]:
-    """Figures of halving and of random search."""
+def compare_samplers(
+    train: pa.Table, test: pa.Table, trials: int, epochs: int, seed: int
+) -> Mapping[str, tuple[float, float]]:
+    """Run successive halving and random search, and return their metrics."""
     features = tuple(name for name in train.column_names if name != TARGET)
     spec = sparkdl.DataSpec(features, TARGET, valid_fraction=0.25)
-    common: dict[str, Any] = {"master": "processes", "training": sparkdl.Training(epochs=epochs, seed=seed)}
+    common: dict[str, Any] = {"backend": "processes", "training": sparkdl.Training(epochs=epochs, seed=seed)}
     common |= {"optimizer": AdamW(), "schedule": Cosine()}
     samplers = SuccessiveHalving(trials), RandomSearch(trials)
     halving, chance = (search(train, network, spec, SPACE, sampler=sampler, **common) for sampler in samplers)
@@ -59,7 +60,7 @@ def compared(train: pa.Table, test: pa.Table, trials: int, epochs: int, seed: in
         if record.score is not None and spent < paid:
             afforded.append(record.score)
             spent += record.epochs
-    figures = [found.model.evaluate(test) for found in (halving, chance)]
+    figures = [result.model.evaluate(test) for result in (halving, chance)]
     return {
         "validation loss": (_best(halving), _best(chance)),
         "for the same epochs": (_best(halving), min(afforded)),
@@ -78,23 +79,23 @@ def main() -> None:
     """Search, test and print."""
     parser: argparse.ArgumentParser = arguments(__doc__ or "")
     parser.add_argument("--data", type=Path, default=DATA, help="folder with tabular/")
-    parser.add_argument("--rows", type=int, default=4000, help="to train and validate on")
+    parser.add_argument("--rows", type=int, default=4000, help="number of training and validation rows")
     parser.add_argument("--trials", type=int, default=64)
-    parser.add_argument("--epochs", type=int, default=8, help="of a whole training")
-    parser.add_argument("--seeds", type=int, default=1, help="searches of each kind; figures are their means")
+    parser.add_argument("--epochs", type=int, default=8, help="epochs of a full trial")
+    parser.add_argument("--seeds", type=int, default=1, help="number of searches to average per sampler")
     args = parser.parse_args()
     try:
         split = adult(args.data, 0)
     except FileNotFoundError as e:
         sys.exit(f"The data are not there: {e}")
-    found: dict[str, list[tuple[float, float]]] = {}
+    results: dict[str, list[tuple[float, float]]] = {}
     for seed in range(args.seeds):
         rows = split.train.sample(args.rows, random_state=seed)
         tables = (pa.Table.from_pandas(part, preserve_index=False) for part in (rows, split.test))
-        for name, pair in compared(*tables, args.trials, args.epochs, seed).items():
-            found.setdefault(name, []).append(pair)
+        for name, pair in compare_samplers(*tables, args.trials, args.epochs, seed).items():
+            results.setdefault(name, []).append(pair)
             print(f"seed {seed}  {name}  {pair[0]:.4f}  {pair[1]:.4f}", flush=True)
-    means = {name: [fmean(side) for side in zip(*pairs, strict=True)] for name, pairs in found.items()}
+    means = {name: [fmean(side) for side in zip(*pairs, strict=True)] for name, pairs in results.items()}
     report([Row.less_is_better(name, ours, rival, "") for name, (ours, rival) in means.items()], args.json)
 
 

@@ -1,4 +1,4 @@
-"""What results that do not depend on the number of workers cost: a minibatch by virtual workers against the whole.
+"""Measure the overhead of virtual workers, which make results independent of the worker count.
 
 python bench/virtual_workers.py [--json FILE]
 """
@@ -19,7 +19,7 @@ from sparkdl.data import DataSpec, synthetic
 from sparkdl.nn.zoo import mlp, resnet20, vgg11
 from sparkdl.train import Training
 
-VIRTUAL, ROWS = 8, 32  # rows of a minibatch for each of them
+VIRTUAL, ROWS = 8, 32  # rows per virtual worker in a minibatch
 RUNS = 3
 NETS = {  # with the updates of an epoch
     "MLP 784-1024-1024-10": ((784,), lambda shape, classes: mlp(shape, classes, hidden=(1024, 1024)), 12),
@@ -29,7 +29,7 @@ NETS = {  # with the updates of an epoch
 
 
 def row(name: str) -> Row:
-    """One core, on which both sides train in turn."""
+    """Time training with and without virtual workers, alternating on one core."""
     shape, net, steps = NETS[name]
     table = pa.Table.from_batches(synthetic(steps * VIRTUAL * ROWS, shape, 10, seed=0))
     spec = DataSpec(features=("features",), label="label", shape=shape)
@@ -39,9 +39,9 @@ def row(name: str) -> Row:
         model = fit(table, net, spec, training=training, workers=1)
         return statistics.median(model.history["seconds"][1:]) / steps
 
-    found = sorted(((step_s(VIRTUAL), step_s(None)) for _ in range(RUNS)), key=lambda pair: pair[0] / pair[1])
-    print(name, *(f"{ours / rival:.2f}" for ours, rival in found), flush=True)
-    return Row.less_is_better(f"{name}, {VIRTUAL} x {ROWS} rows", *found[RUNS // 2], "s")
+    timings = sorted(((step_s(VIRTUAL), step_s(None)) for _ in range(RUNS)), key=lambda pair: pair[0] / pair[1])
+    print(name, *(f"{ours / rival:.2f}" for ours, rival in timings), flush=True)
+    return Row.less_is_better(f"{name}, {VIRTUAL} x {ROWS} rows", *timings[RUNS // 2], "s")
 
 
 if __name__ == "__main__":

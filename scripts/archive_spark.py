@@ -1,4 +1,4 @@
-"""Uses once what most jobs use of Spark, so that `archive_spark.sh` finds its classes loaded."""
+"""Exercise common Spark features so that `archive_spark.sh` can archive the loaded classes."""
 
 from __future__ import annotations
 

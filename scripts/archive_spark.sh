@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Makes .venv/spark.jsa, once for each Java and Spark: the classes of Spark as the JVM has them in memory. A JVM that maps
-# this file (-XX:SharedArchiveFile) starts Spark with half the work; one that it does not fit does without.
+# Build .venv/spark.jsa, a class data sharing archive for the installed Java and Spark. It halves Spark's startup work
+# when passed with -XX:SharedArchiveFile. An incompatible JVM ignores it.
 set -eu
 cd "$(dirname "$0")/.."
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Succeeds when Spark will find Java 17 or newer; installs it where this user may, else says in one line what to do.
+# Check for Java 17 or newer. If it is missing, install it when permitted, or print how to install it.
 set -u
 
 found() { # prints the major version of the Java that Spark would start (17, 21, ...; 8 for "1.8"), or nothing

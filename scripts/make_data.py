@@ -1,7 +1,9 @@
-"""Writes the data sets below data/, once: digits and wine from scikit-learn's copies, income from UCI's files.
+"""Generate the data sets in data/: digits and wine from scikit-learn, and income from UCI Adult.
 
-Run by `python scripts/make_data.py [FOLDER] [ADULT]` where scikit-learn is installed; every run writes the same rows.
-ADULT is a folder with UCI's adult.data and adult.test; without it income stays as it is.
+python scripts/make_data.py [FOLDER] [ADULT]
+
+Needs scikit-learn. The output is deterministic. ADULT is a folder with UCI's adult.data and adult.test; without it, the
+income data is left unchanged.
 """
 
 from __future__ import annotations
@@ -19,12 +21,12 @@ __all__ = ["digits", "income", "main", "split", "wine"]
 
 SEED = 1998  # the digits' year; any fixed number serves
 TEST_FRACTION = 0.2
-INCOME = {"train": ("adult.data", 4000), "test": ("adult.test", 2000)}  # the source's files, and how many of their rows
+INCOME = {"train": ("adult.data", 4000), "test": ("adult.test", 2000)}  # source files and sample sizes
 INCOME_COLUMNS = (
     "age,workclass,fnlwgt,education,education_num,marital_status,occupation,relationship,race,sex,capital_gain,"
     "capital_loss,hours_per_week,native_country,income"
 )
-CULTIVARS = np.array(["Barolo", "Grignolino", "Barbera"])  # the set's classes 1, 2, 3 in the study it stems from
+CULTIVARS = np.array(["Barolo", "Grignolino", "Barbera"])  # names of classes 1, 2 and 3 in the original study
 
 
 def digits() -> tuple[pa.Table, np.ndarray[Any, Any]]:
@@ -43,7 +45,7 @@ def wine() -> tuple[pa.Table, np.ndarray[Any, Any]]:
 
 
 def split(table: pa.Table, labels: np.ndarray[Any, Any]) -> tuple[pa.Table, pa.Table]:
-    """(train, test): a fifth of every class, drawn once, is the test set; both keep the source's order."""
+    """Return a seeded, stratified 80/20 (train, test) split that keeps the row order."""
     rng, test = np.random.default_rng(SEED), np.zeros(len(labels), bool)
     for label in np.unique(labels):
         rows = rng.permutation(np.flatnonzero(labels == label))
@@ -52,7 +54,7 @@ def split(table: pa.Table, labels: np.ndarray[Any, Any]) -> tuple[pa.Table, pa.T
 
 
 def income(source: Path, rows: int) -> str:
-    """Some lines of a file of UCI's, drawn once: with their blanks and "?", but for the labels'."""
+    """Draw a seeded sample of lines from a UCI file, cleaning only the labels."""
     lines = [line.rpartition(", ") for line in source.read_text().splitlines()]
     lines = [line for line in lines if line[0].count(",") == INCOME_COLUMNS.count(",") - 1]
     drawn = np.sort(np.random.default_rng(SEED).choice(len(lines), rows, replace=False))
@@ -60,7 +62,7 @@ def income(source: Path, rows: int) -> str:
 
 
 def main(folder: Path, adult: Path | None = None) -> None:
-    """Write the sets below folder."""
+    """Write the data sets to `folder`."""
     for name, (table, labels) in {"digits": digits(), "wine": wine()}.items():
         (folder / name).mkdir(parents=True, exist_ok=True)
         for part, rows in zip(("train", "test"), split(table, labels), strict=True):

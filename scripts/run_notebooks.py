@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parents[1]
 
 
 def executed(path: Path, folder: Path, env: dict[str, str], more: str = "") -> Any:
-    """The notebook with the outputs of a run in this folder; code in `more` runs before its last cell."""
+    """Execute a notebook in `folder` and return it with outputs. The code `more` runs before the last cell."""
     notebook: Any = nbformat.read(path, as_version=4)  # type: ignore[no-untyped-call]
     if more:
         notebook.cells.insert(-1, nbformat.v4.new_code_cell(more))  # type: ignore[no-untyped-call]
@@ -32,13 +32,13 @@ def executed(path: Path, folder: Path, env: dict[str, str], more: str = "") -> A
         if cell.cell_type == "code":
             cell.outputs = [output for output in cell.outputs if output.get("name") != "stderr"]
             for output in cell.outputs:
-                if "text" in output:  # nobody answers at that address any more
+                if "text" in output:  # the dashboard URL is valid only during the run
                     output.text = re.sub(r"^dashboard: .*\n", "", output.text, flags=re.MULTILINE)
     return notebook
 
 
 def main(names: list[str]) -> None:
-    """Run those that are named, or all."""
+    """Run the named notebooks, or all of them."""
     env = os.environ | {"PYTHONPATH": str(ROOT), "PYSPARK_PYTHON": sys.executable}
     for path in map(Path, names or sorted(map(str, (ROOT / "notebooks").glob("*.ipynb")))):
         nbformat.write(executed(path, path.parent, env), path)  # type: ignore[no-untyped-call]
