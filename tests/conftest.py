@@ -56,7 +56,7 @@ def _no_dashboard() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def spark(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SparkSession]:
-    """The session of the whole run: two local task slots, two tries a task, nothing written into the project."""
+    """The shared Spark session: two local task slots, two attempts per task, no files in the project."""
     from pyspark.sql import SparkSession
 
     os.environ.pop("SPARK_HOME", None)  # another Spark's jars must not be mixed with this pyspark

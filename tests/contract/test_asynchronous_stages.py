@@ -1,4 +1,4 @@
-"""Stages that do not wait for the end of a minibatch, against their late updates written out for one process."""
+"""Compare asynchronous pipelines with a single-process reference that applies stale gradients."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ from tests.support.reference import Array, blobs, lasting_threads
 
 pytestmark = pytest.mark.long
 
-ROWS, STEPS, MOMENTUM = blobs(100), 7, 0.9  # updates of an epoch
-UNITS = (6, 9, 8, 7, 3)  # of four dense layers, and what goes in
+ROWS, STEPS, MOMENTUM = blobs(100), 7, 0.9  # updates per epoch
+UNITS = (6, 9, 8, 7, 3)  # widths of the input and four dense layers
 NET = nn.Sequential([layer for units in UNITS[1:-1] for layer in (nn.Dense(units), nn.Tanh())] + [nn.Dense(3)])
 CUTS = {1: (), 2: ("dense_4",), 3: ("dense_2", "dense_4"), 4: ("dense_2", "dense_4", "dense_6")}
 STAGES = {1: (0, 0, 0, 0), 2: (0, 0, 1, 1), 3: (0, 1, 2, 2), 4: (0, 1, 2, 3)}  # of each dense layer
@@ -42,7 +42,7 @@ def _no_threads_are_left() -> Iterator[None]:
 
 
 def gradient(theta: Weights, x: Array, y: Array) -> tuple[float, Weights]:
-    """Loss and mean gradient of the net, forward and backward by formula."""
+    """Compute the loss and mean gradient from explicit formulas."""
     inputs = [x]
     for W, b in theta[:-1]:
         inputs.append(np.tanh(inputs[-1] @ W + b))
@@ -51,17 +51,18 @@ def gradient(theta: Weights, x: Array, y: Array) -> tuple[float, Weights]:
     p /= p.sum(1, keepdims=True)
     loss = -float(np.log(p[np.arange(len(y)), y]).sum())
     p[np.arange(len(y)), y] -= 1
-    dz, found = p / len(y), Weights()
+    dz, grads = p / len(y), Weights()
     for (W, _), a in zip(reversed(theta), reversed(inputs), strict=True):
-        found.insert(0, (a.T @ dz, dz.sum(0)))
+        grads.insert(0, (a.T @ dz, dz.sum(0)))
         dz = dz @ W.T * (1 - a * a)
-    return loss, found
+    return loss, grads
 
 
 def late_updates(folder: Path, late: list[int], drained_every: int) -> tuple[Array, list[float]]:
-    """w_(i+1) = w_i - lr v_i, v_i = momentum v_(i-1) + gradient at w_(i-late), `late` by layer; and losses by epoch.
+    """Run momentum SGD with per-layer staleness `late`. Return the weights and per-epoch losses.
 
-    No weights are older than those at which the pipeline was drained, which it is after some updates and each epoch.
+    w_(i+1) = w_i - lr v_i, where v_i = momentum v_(i-1) + gradient at w_(i-late). Staleness never reaches back past a
+    pipeline drain, which happens after selected updates and after each epoch.
     """
     of_workers = zip(*minibatches(ROWS, folder), strict=True)
     batches = [tuple(map(np.concatenate, zip(*parts, strict=True))) for parts in of_workers]
@@ -75,9 +76,9 @@ def late_updates(folder: Path, late: list[int], drained_every: int) -> tuple[Arr
     for i, (x, y, _) in enumerate(batches):
         if i % STEPS == 0 or i % drained_every == 0:
             drained = i
-        loss, found = gradient([versions[max(drained, i - n)][layer] for layer, n in enumerate(late)], x, y)
+        loss, grads = gradient([versions[max(drained, i - n)][layer] for layer, n in enumerate(late)], x, y)
         losses[i // STEPS] += loss / len(ROWS)
-        velocity = [(MOMENTUM * u + g, MOMENTUM * v + h) for (u, v), (g, h) in zip(velocity, found, strict=True)]
+        velocity = [(MOMENTUM * u + g, MOMENTUM * v + h) for (u, v), (g, h) in zip(velocity, grads, strict=True)]
         versions.append([(W - LR * u, b - LR * v) for (W, b), (u, v) in zip(versions[-1], velocity, strict=True)])
     return np.concatenate([a.ravel() for pair in versions[-1] for a in pair]), losses
 
@@ -91,7 +92,7 @@ def trained(strategy: ModelParallel | TreeAggregate, workers: int, **settings: A
 def test_each_stage_uses_the_expected_stale_weights(
     stages: int, microbatches: int, replicas: int, every: int | None, tmp_path: Path
 ) -> None:
-    """With whole minibatches S - 1 - s of them in stage s, and with S - 1 microbatches or more a single one."""
+    """Stage s has staleness S - 1 - s without microbatching, and at most 1 with S - 1 or more microbatches."""
     strategy = ModelParallel(stages, 1, microbatches, cuts=CUTS[stages], asynchronous=True)
     plan = CheckpointPlan(str(tmp_path / "checkpoints"), every_steps=every)
     model = train(
@@ -112,7 +113,7 @@ def test_one_stage_equals_synchronous_training() -> None:
 @pytest.mark.parametrize("stages", [2, 4])
 @pytest.mark.parametrize("microbatches", [1, 2, 4])
 def test_the_pipeline_is_filled_once_an_epoch(stages: int, microbatches: int) -> None:
-    """All minibatches pass as a single long one does with one forward and one backward pass in turn (PipeDream)."""
+    """An epoch runs as one continuous 1F1B schedule, as in PipeDream."""
     made: dict[int, list[str]] = defaultdict(list)
 
     def noting(stage: int, kind: str) -> Does:
@@ -147,7 +148,7 @@ def test_all_stages_stop_after_the_same_step(microbatches: int) -> None:
 
 @pytest.mark.parametrize("every_steps", [1, 2, 5])
 def test_resume_is_bitwise_identical(every_steps: int, tmp_path: Path) -> None:
-    """Since no minibatch is under way when a checkpoint is written, if both write them after the same updates."""
+    """A checkpoint drains the pipeline, so both runs must checkpoint after the same updates."""
     strategy = ModelParallel(3, 1, 1, asynchronous=True)
     whole, parts = (CheckpointPlan(str(tmp_path / name), every_steps=every_steps) for name in ("whole", "parts"))
     given: dict[str, Any] = {"optimizer": Adam(0.01), "training": {"epochs": 4}}
@@ -182,7 +183,7 @@ def test_recomputation_uses_the_stashed_weights(recompute: bool) -> None:
 
 
 def test_memory_estimate_includes_stashed_weights() -> None:
-    """In the first of four stages: weights, gradient, velocity, three older versions; outputs of four minibatches."""
+    """Stage 0 of 4 holds weights, gradient, velocity, 3 stashed versions and 4 minibatches of activations."""
     net = nn.Sequential((nn.Dense(1000), nn.Dense(1), nn.Dense(1), nn.Dense(3)))
     needed = 8 * ((3 + 3) * 7 * 1000 + 4 * BATCH * 1000)
     strategy = ModelParallel(

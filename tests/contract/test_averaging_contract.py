@@ -1,4 +1,4 @@
-"""Local updates and rounds of averaging, against the same written out plainly for every worker."""
+"""Compare model averaging with an explicit per-worker reference loop."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from sparkdl.train import Callback, Run, Training
 from tests.catalogue import workers_of
 from tests.support.reference import Array, blobs, mlp, sgd_by_hand
 
-SPEC = DataSpec(features=("features",), label="label", dtype="float64")  # a row's place depends on its bits
+SPEC = DataSpec(features=("features",), label="label", dtype="float64")  # a row's shard depends on its bytes
 LABELS = LabelMap((0, 1, 2))
 LR, BATCH, EPOCHS, WORKERS = 0.1, 16, 2, 3
 
 
 def train(table: pa.Table, strategy: Any, workers: int = WORKERS, **settings: Any) -> TrainedModel:
-    """On so many workers that read rows, and those besides who serve or hold further layers."""
+    """Train on the given number of data workers, plus any dedicated servers or later pipeline stages."""
     training = {"epochs": EPOCHS, "batch_size": BATCH, "seed": 3, "dtype": "float64"} | settings.pop("training", {})
     optimizer = settings.pop("optimizer", SGD(LR))
     return fit(
@@ -45,8 +45,8 @@ def train(table: pa.Table, strategy: Any, workers: int = WORKERS, **settings: An
 
 
 def minibatches(table: pa.Table, folder: Path) -> list[list[tuple[Array, Array, Array]]]:
-    """For each worker the rows of each of its minibatches, over all epochs."""
-    found = []
+    """Return each worker's minibatches over all epochs."""
+    per_worker = []
     with spool_local(iter(table.to_batches()), SPEC, WORKERS, folder, labels=LABELS) as shards:
         plan = Plan(table.num_rows, BATCH, 3)
         for handle in shards.handles:
@@ -56,8 +56,8 @@ def minibatches(table: pa.Table, folder: Path) -> list[list[tuple[Array, Array, 
                 x, y, _ = reader.train_batch(plan.batches(start, start + handle.train.rows, epoch)[index])
                 rows.append((x.astype(float), y, np.ones(len(y))))
             reader.close()
-            found.append(rows)
-    return found
+            per_worker.append(rows)
+    return per_worker
 
 
 def first_weights() -> Array:
@@ -67,7 +67,7 @@ def first_weights() -> Array:
 def by_hand(
     batches: list[list[tuple[Array, Array, Array]]], period: int, outer: Callable[[Array, Array], Array]
 ) -> Array:
-    """Local plain SGD; every `period` updates x <- outer(x, the average by rows); at the end the average."""
+    """Run local SGD, applying `outer` to the row-weighted average every `period` updates. Return the average."""
     x = first_weights()
     steps = len(batches[0])
     for start in range(0, steps, period):
@@ -178,7 +178,7 @@ class Interrupted(Callback):
     ids=["slowmo", "elastic", "average", "top_k", "one_bit", "driver"],
 )
 def test_resume_is_bitwise_identical(strategy: Any, tmp_path: Path) -> None:
-    """Weights, slots and memories of every worker are part of a checkpoint."""
+    """A checkpoint includes every worker's weights, optimizer state and error-feedback residuals."""
     table, given = blobs(90), {"optimizer": Adam(0.01), "training": {"epochs": 4, "dtype": "float32"}}
     whole = train(table, strategy, **given)
     plan = CheckpointPlan(str(tmp_path))
@@ -191,7 +191,7 @@ def test_resume_is_bitwise_identical(strategy: Any, tmp_path: Path) -> None:
 def test_a_checkpoint_that_becomes_due_within_a_round_is_written_after_it(
     every: int, expected: list[int], tmp_path: Path
 ) -> None:
-    """Rounds of 4 and 3 updates an epoch; the end of the fit has a checkpoint in any case."""
+    """Each epoch has rounds of 4 and 3 updates. The final checkpoint is always written."""
     plan = CheckpointPlan(str(tmp_path), every_steps=every, every_epochs=None, keep_last=9)
     train(blobs(112), ModelAveraging(4, optimizer_state="reset", through="driver"), checkpoints=plan)
     assert sorted(path.name for path in tmp_path.iterdir()) == [f"step-{step:08d}" for step in expected]

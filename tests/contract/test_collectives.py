@@ -211,14 +211,14 @@ def test_hierarchical_allreduce_computes_the_mean(layout):
     run_or_raise(size, work)
 
 
-# ---- the others
+# ---- other collectives
 
 
 @by_size
 def test_broadcast_and_reduce_for_every_root(size):
     def work(t):
         for root in range(size):
-            for count in (0, 1, 1000, 40_000):  # the longest goes along the chain
+            for count in (0, 1, 1000, 40_000):  # the longest vector uses the chain algorithm
                 vec = values(t.rank, size, count, "float32")
                 broadcast(t, vec, root)
                 np.testing.assert_array_equal(vec, values(root, size, count, "float32"))
@@ -299,7 +299,7 @@ def test_barrier_blocks_until_all_ranks_arrive(kind):
     assert min(left) >= max(came)
 
 
-# ---- mistakes and failures
+# ---- invalid arguments and failures
 
 
 def test_invalid_arguments_are_rejected():

@@ -1,4 +1,4 @@
-"""Compressed updates lose nothing, however many rows a minibatch has and whatever they weigh."""
+"""Error feedback conserves the gradient for any minibatch size and sample weights."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ OUTPUTS, LR, EPOCHS = 5, 0.5, 5
 
 @dataclass(frozen=True)
 class Product(ElementwiseLoss):
-    """The sum of z y: a gradient that does not depend on the weights, so that sums of updates have a formula."""
+    """The loss sum(z y). Its gradient is independent of the weights, so the total update has a closed form."""
 
     comparable: ClassVar[bool] = False
 
@@ -41,7 +41,7 @@ class Product(ElementwiseLoss):
 
 
 def table(rows: int, weightless: int = 0) -> pa.Table:
-    """Uneven weights, and one in so many rows that weighs nothing."""
+    """Build rows with uneven sample weights, some of them zero."""
     rng = np.random.default_rng(rows)
     w = rng.integers(1, 9, rows).astype(float)
     if weightless:
@@ -51,7 +51,7 @@ def table(rows: int, weightless: int = 0) -> pa.Table:
 
 
 def mean(batch: tuple[Array, Array, Array]) -> Array:
-    """The mean gradient [W | b] of a minibatch by formula; nothing where it weighs nothing."""
+    """Compute a minibatch's mean gradient [W | b], which is zero if its total weight is zero."""
     x, y, w = batch
     if not w.sum():
         return np.zeros(7 * OUTPUTS)
@@ -60,7 +60,7 @@ def mean(batch: tuple[Array, Array, Array]) -> Array:
 
 
 def means(data: pa.Table, batch_size: int, workers: int, folder: Path, whole: bool) -> Array:
-    """The sum of the mean gradients of all minibatches: of the whole ones, or of each worker's rows of them."""
+    """Sum the mean gradients of all minibatches, taken globally or per worker."""
     total = np.zeros(7 * OUTPUTS)
     parts = 1 if whole else workers
     with spool_local(iter(data.to_batches()), SPEC, parts, folder) as shards:
@@ -76,7 +76,7 @@ def means(data: pa.Table, batch_size: int, workers: int, folder: Path, whole: bo
 
 
 class Memories(Callback):
-    """What all workers still owe when the fit ends (n,)."""
+    """Records the total error-feedback residual (n,) at the end of a fit."""
 
     owed: Array
 
@@ -118,7 +118,7 @@ def train(mode: str, compressor: Any, workers: int, epochs: int = EPOCHS, **sett
 
 
 def moved(model: TrainedModel) -> Array:
-    """By how many steps of size 1 the weights have come from where they began (n,)."""
+    """Return the total weight change (n,) in units of the learning rate."""
     first = model.model.init(np.random.default_rng((3, 0)), np.dtype("float64"))
     return (first - model.params) / LR
 
@@ -126,10 +126,12 @@ def moved(model: TrainedModel) -> Array:
 @pytest.mark.parametrize("compressor", FEEDBACK)
 @pytest.mark.parametrize("mode", MODES)
 def test_updates_plus_residuals_equal_the_mean_gradients(mode: str, compressor: Any, tmp_path: Path) -> None:
-    found = Memories()
-    model = train(mode, compressor, 5, callbacks=[found])
+    residuals = Memories()
+    model = train(mode, compressor, 5, callbacks=[residuals])
     assert 0 in model.data.train_counts
-    owed = -found.owed / LR if mode in ("averaging", "servers-window") else found.owed  # these send changes of weights
+    owed = (
+        -residuals.owed / LR if mode in ("averaging", "servers-window") else residuals.owed
+    )  # these strategies send weight deltas
     expected = means(table(ROWS, 3), BATCH, 5, tmp_path, whole=mode != "servers-ssp")
     np.testing.assert_allclose(moved(model) + owed, expected, rtol=0, atol=1e-12)
 
@@ -138,16 +140,16 @@ def test_updates_plus_residuals_equal_the_mean_gradients(mode: str, compressor: 
 def test_residuals_survive_a_change_of_workers_or_compressor(mode: str, tmp_path: Path) -> None:
     folder = str(tmp_path / "checkpoints")
     train(mode, TopK(0.1), 3, epochs=1, checkpoints=CheckpointPlan(folder))
-    found, plan = Memories(), CheckpointPlan(folder, resume=folder)
-    model = train(mode, OneBit(), 2, checkpoints=plan, callbacks=[found])
+    residuals, plan = Memories(), CheckpointPlan(folder, resume=folder)
+    model = train(mode, OneBit(), 2, checkpoints=plan, callbacks=[residuals])
     expected = means(table(ROWS, 3), BATCH, 2, tmp_path / "data", whole=True)
-    np.testing.assert_allclose(moved(model) + found.owed, expected, rtol=0, atol=1e-12)
+    np.testing.assert_allclose(moved(model) + residuals.owed, expected, rtol=0, atol=1e-12)
 
 
 @pytest.mark.parametrize("compressor", [DGC(0.05), RandomK(0.1)], ids=lambda c: type(c).__name__)
 @pytest.mark.parametrize("mode", ["allreduce", "servers-bsp"])
 def test_one_row_minibatch_does_not_destabilize_error_feedback(mode: str, compressor: Any) -> None:
-    """What is remembered of four minibatches of 24 rows must not weigh on a fifth of one."""
+    """The residual of four 24-row minibatches must not be amplified by a fifth minibatch of one row."""
     model = fit(
         blobs(97),
         mlp(),

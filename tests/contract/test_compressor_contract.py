@@ -117,7 +117,7 @@ def bound(c: Compressor, v: Any) -> Any:
         else:  # a clipped element can lose its whole value
             steps = [np.abs(r).max() for r in rows]
         return np.repeat(steps, [len(r) for r in rows])
-    return np.abs(v) + largest  # others leave elements out, or share a value; tested one by one below
+    return np.abs(v) + largest  # sparsifying and sign compressors are tested individually below
 
 
 @each
@@ -372,7 +372,7 @@ def test_top_k_without_feedback_misses_the_optimum() -> None:
     assert suboptimality(compress.TopK(0.1, feedback=False)) > 0.3
 
 
-# ---- the objects
+# ---- configuration
 
 
 @each

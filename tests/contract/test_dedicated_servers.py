@@ -1,4 +1,4 @@
-"""Parameter servers on workers of their own: the others train as if these were not there."""
+"""Dedicated parameter servers do not affect what the training workers compute."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def dedicated(way: dict[str, Any], servers: int = 2) -> ParameterServer:
 @pytest.mark.parametrize("group", [1, 2])
 @pytest.mark.parametrize("given", [{}, {"update_on": "workers", "window": 4}], ids=["servers", "workers"])
 def test_dedicated_servers_do_not_change_the_result(given: dict[str, Any], group: int) -> None:
-    """The same rows reach the same workers: the same bits."""
+    """Workers receive the same rows, so the weights are bitwise identical."""
     way = {"consistency": "bsp", "group": group, **given}
     spec = DataSpec(features=("features",), label="label", dtype="float64", valid_fraction=0.2)
     model = train(blobs(120), dedicated(way), 3, optimizer=Adam(0.01), spec=spec)
@@ -69,7 +69,7 @@ class Losses(Callback):
 
 
 def test_driver_receives_every_step_and_loss() -> None:
-    """From the first rank, which does not train; the loss is that of all workers, as with allreduce."""
+    """Rank 0 reports the global loss, as with allreduce, although it does not train."""
     heard, expected = Losses(), Losses()
     train(blobs(96), dedicated({"consistency": "bsp"}), callbacks=[heard])
     train(blobs(96), AllReduce(), callbacks=[expected])
@@ -92,7 +92,7 @@ def test_checkpoints_within_epochs_and_resumption(way: dict[str, Any], tmp_path:
 
 
 def test_reported_optimizer_state_is_from_a_training_rank(tmp_path: Path) -> None:
-    """Resumed on one worker: slots come from the checkpoint's common state, not from a row of each rank."""
+    """Resuming on one worker uses the checkpoint's shared optimizer state, not its per-rank state."""
     given: dict[str, Any] = {"optimizer": Adam(0.01), "checkpoints": CheckpointPlan(str(tmp_path / "a"))}
     way = {"consistency": "bsp", "update_on": "workers", "window": 6}
     for plan, strategy in (("a", dedicated(way, 1)), ("b", ParameterServer(servers=1, **way))):
@@ -136,7 +136,7 @@ def test_at_least_one_worker_must_train() -> None:
 
 
 def test_empty_server_shards_cause_no_skew_warning(caplog: pytest.LogCaptureFixture) -> None:
-    """One of three workers trains: it holds three times what each would hold of three."""
+    """Only one of three workers trains, so its shard is three times the mean size."""
     with caplog.at_level("WARNING", "sparkdl"):
         model = train(blobs(400), dedicated({"consistency": "bsp"}), 1, spec=SPEC)
     assert model.data.train_counts == (0, 0, 400)

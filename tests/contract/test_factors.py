@@ -1,4 +1,4 @@
-"""Gradients of dense layers that travel as factors: the same training, in fewer bytes."""
+"""Sending dense-layer gradients as factors gives the same result with less traffic."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_factored_and_dense_pushes_give_the_same_weights(servers: int, optimizer
 
 
 def test_factors_reduce_the_traffic_of_a_square_layer() -> None:
-    """Dense 512 -> 512 with 8 rows: 8 (512 + 512) numbers a step in place of 512^2; 512 -> 3 goes as it is."""
+    """With 8 rows, Dense 512 -> 512 sends 8 (512 + 512) values instead of 512^2. 512 -> 3 is not factored."""
     net = nn.Sequential((nn.Dense(512, bias=False), nn.Dense(3, bias=False)))
     training = {"batch_size": 8, "epochs": 1, "dtype": "float32"}
     short, full = (
@@ -79,7 +79,7 @@ def test_a_matrix_on_several_servers_is_cut_at_its_rows() -> None:
 
 
 def test_workers_without_rows_push_empty_factors() -> None:
-    """Minibatches of one row for two workers: 24 x 40 entries are 64 numbers of one, and none of the other."""
+    """With one row and two workers, one sends 64 values for the 24 x 40 matrix and the other sends none."""
     given: dict[str, Any] = {"training": {"batch_size": 1, "epochs": 1}}
     short, full = (trained(ParameterServer("bsp", servers=1, factors=f), 2, **given) for f in (True, False))
     np.testing.assert_allclose(short.params, full.params, rtol=0, atol=1e-12)
@@ -112,12 +112,12 @@ def test_every_consistency_model_converges_with_factors(settings: dict[str, Any]
         ({"group": 2}, {}),
         ({"update_on": "workers"}, {}),
         ({}, {"accumulate": 2}),
-        ({"consistency": "ssp"}, {"clip": Clip(value=0.01)}),  # clipped by the worker, which has no product
+        ({"consistency": "ssp"}, {"clip": Clip(value=0.01)}),  # worker-side clipping needs the full gradient
     ],
 )
 def test_factors_are_ignored_with_unsupported_options(settings: dict[str, Any], training: dict[str, Any]) -> None:
     settings = {"consistency": "bsp"} | settings
-    workers = 1 if settings["consistency"] == "ssp" else 3  # for the same bits twice
+    workers = 1 if settings["consistency"] == "ssp" else 3  # for a deterministic result
     models = [trained(ParameterServer(factors=f, **settings), workers, training=training) for f in (True, False)]
     assert models[0].params.tobytes() == models[1].params.tobytes()
     assert models[0].history["sent_mb"] == models[1].history["sent_mb"]
@@ -133,7 +133,7 @@ def test_factored_gradients_are_clipped(clip: Clip) -> None:
 
 @pytest.mark.parametrize("batch", [3, 6, 12, 24, 48])
 def test_shared_layers_accumulate_factors(batch: int) -> None:
-    """Twice the rows of a minibatch: as factors, formed after the second use, or from the first on."""
+    """A layer used twice may stay factored, or be multiplied out at its second or first use."""
     nodes = [
         nn.Node("one", "a", nn.Dense(12)),
         nn.Node("two", "b", shares="one"),
@@ -169,7 +169,7 @@ def test_nonfinite_factors_are_skipped() -> None:
 
 
 def taken(rows: int, cuts: tuple[int, ...] = ()) -> tuple[Factors, np.ndarray, np.ndarray, np.ndarray]:
-    """A layer 20 -> 30 before one 30 -> 3, on servers that begin at these entries."""
+    """Set up factoring for dense layers 20 -> 30 -> 3, with the given server shard boundaries."""
     layout = nn.Model(mlp(30, 3), nn.SoftmaxCrossEntropy(), (20,)).layout
     n = layout.num_trainable
     factors = Factors(layout, (0, *cuts, n))
@@ -185,16 +185,16 @@ def taken(rows: int, cuts: tuple[int, ...] = ()) -> tuple[Factors, np.ndarray, n
 @pytest.mark.parametrize(("cuts", "most"), [((), 11), ((300,), 7), ((30, 660), 7), ((600, 600), 11), ((30, 60), 5)])
 @pytest.mark.parametrize("rows", [1, 5, 6, 7, 8, 11, 12])
 def test_codec_round_trip(rows: int, cuts: tuple[int, ...], most: int) -> None:
-    """20 x 30 entries on p servers are more than rows (20 + 30 p) numbers up to so many rows."""
+    """On p servers, factors of a 20 x 30 matrix are smaller while rows (20 + 30 p) < 600."""
     factors, vec, x, dy = taken(rows, cuts)
     expected = vec.copy()
     expected[:600] = (x.T @ dy).reshape(-1)
     assert (not vec[:600].any()) == (rows <= most)
-    found = []
+    results = []
     for k, (start, stop) in enumerate(itertools.pairwise((0, *cuts, len(vec)))):
         factors.codecs[k].add_into(out := np.zeros(stop - start), factors.message(k, vec[start:stop]))
-        found.append(out)
-    np.testing.assert_allclose(np.concatenate(found), expected, rtol=0, atol=1e-13)
+        results.append(out)
+    np.testing.assert_allclose(np.concatenate(results), expected, rtol=0, atol=1e-13)
     total = np.sqrt(float(vec @ vec) + factors.squares())
     np.testing.assert_allclose(total, np.linalg.norm(expected), rtol=1e-13)
     factors.scale(0.5)
@@ -221,7 +221,7 @@ def test_only_weight_matrices_are_factored() -> None:
 
 @pytest.mark.parametrize("case", [c for c in LAYERS if c.id.startswith("dense")], ids=lambda c: c.id)
 def test_layer_forms_the_product_if_the_hook_declines(case: Any) -> None:
-    """The gradient is the same whether someone declines, adds the product, or nobody is asked."""
+    """The gradient is the same whether the hook declines, adds the product or is absent."""
     rng = np.random.default_rng(2)
     layout = Layout(case.layer.specs(case.in_shape))
     params = layout.init(rng, np.float64)

@@ -1,4 +1,4 @@
-"""Modes whose workers do not wait for one another: no two runs are alike, but all owe the following."""
+"""Invariants of asynchronous strategies, whose runs are not reproducible."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.reference import blobs, lasting_threads, mlp
 pytestmark = pytest.mark.long
 
 CASES = [pytest.param(c, id=c.id) for c in FREE]
-# Those that deal minibatches to whoever is free, each worker by itself.
+# Strategies that assign minibatches from a work queue to individual workers.
 QUEUED = [pytest.param(c, id=c.id) for c in FREE if "ssp" not in c.id and "group" not in c.id]
 
 # Those that send all at once.
@@ -128,7 +128,7 @@ def test_pickles_and_compares(case: StrategyCase) -> None:
 
 @pytest.mark.parametrize("case", QUEUED)
 def test_fast_worker_processes_more_minibatches(case: StrategyCase) -> None:
-    """An epoch is S minibatches for each of P workers in all, and does not wait for the slow one to make its S."""
+    """An epoch has S * P minibatches in total, so the straggler need not process S of them."""
     counts: dict[int, int] = {}
     net = nn.Sequential((Slow(0.002, slowest=0.3, counts=counts), *mlp().layers))
     train(blobs(480), case.strategy, 2, net=net, training={"epochs": 1})
@@ -138,7 +138,7 @@ def test_fast_worker_processes_more_minibatches(case: StrategyCase) -> None:
 
 
 def test_hogwild_loses_no_disjoint_updates() -> None:
-    """One-hot rows: each has a weight of its own, w <- w + c (y - w) a visit, so that w = y (1 - (1 - c)^visits)."""
+    """Each one-hot row updates its own weight by w <- w + c (y - w), so w = y (1 - (1 - c)^visits)."""
     rows, lr = 40, 0.05
     x = np.eye(rows)
     y = np.linspace(1, 3, rows)
@@ -179,7 +179,7 @@ def test_asynchronous_gossip_rejects_synchronous_options() -> None:
 
 
 def test_reads_respect_the_staleness_bound(tmp_path: Path) -> None:
-    """From what the servers recorded: a worker that reads for its contribution c sees all up to c - s of everybody."""
+    """In the server trace, a read for clock c includes every worker's pushes up to clock c - s."""
     bound, workers = 2, 4
     net = nn.Sequential((Slow(0.0, jitter=0.004), *mlp().layers))
     train(blobs(640), ParameterServer("ssp", staleness=bound, trace=str(tmp_path)), workers, net=net)
@@ -193,7 +193,7 @@ def test_reads_respect_the_staleness_bound(tmp_path: Path) -> None:
                 assert event["clock"] == made[event["worker"]]  # in order, each once
                 made[event["worker"]] += 1
             else:
-                assert event["clock"] == made[event["worker"]]  # own writes are read
+                assert event["clock"] == made[event["worker"]]  # a worker reads its own writes
                 leads.append(event["clock"] - min(made))
         assert made == [80] * workers
     assert 1 <= max(leads) <= bound
@@ -208,7 +208,7 @@ class Base(nn.Layer):
 
 
 class Slow(Base):
-    """Sleeps a while; in one thread, that of the first to come, `slowest`. Counts the passes of each thread."""
+    """Sleeps in each pass, for `slowest` in the first thread to arrive, and counts passes per thread."""
 
     def __init__(
         self, seconds: float, slowest: float = 0.0, jitter: float = 0.0, counts: dict[int, int] | None = None

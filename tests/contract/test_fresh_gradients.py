@@ -20,15 +20,15 @@ def test_uninitialized_memory_does_not_affect_gradients(case: LayerCase) -> None
     params[layout.num_trainable :] = 0.5 + rng.random(layout.size - layout.num_trainable)
     x = case.make_x(rng, (4, *case.in_shape))
     dy = rng.standard_normal((4, *case.layer.out_shape(case.in_shape)))
-    found = []
+    results = []
     for start in (0.0, np.nan):
         vec = np.full(layout.size, start)
         g = fresh(layout.tree(vec)) if np.isnan(start) else layout.tree(vec)
         _, cache = case.layer.forward(layout.tree(params), x, Ctx(train=True, rng=np.random.default_rng(3)))
         case.layer.backward(layout.tree(params), cache, dy, g, Ctx(train=True))
         zero_untouched(g)
-        found.append(vec)
-    np.testing.assert_array_equal(*found)
+        results.append(vec)
+    np.testing.assert_array_equal(*results)
 
 
 def test_accumulator_overwrites_first_then_adds() -> None:

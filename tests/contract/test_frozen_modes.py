@@ -1,4 +1,4 @@
-"""Frozen parameters keep their bits in every training mode, and the others learn."""
+"""With every strategy, frozen parameters stay bitwise unchanged while the others train."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_frozen_parameters_do_not_change(mode: str, threads: int, monkeypatch: p
 
 
 def test_new_head_trains_on_frozen_layers(tmp_path: Path) -> None:
-    """What transfer learning is: weights of a file, but for the last layer; a run that resumes has the same start."""
+    """Load all pretrained weights except the head's. A resumed run starts from the same weights."""
     first = train()
     first.save(str(tmp_path / "model"))
     weights = str(tmp_path / "model/weights.safetensors")

@@ -54,7 +54,7 @@ def with_gaps(rows: int) -> list[list[float] | None]:
 
 
 BLOCK = [nn.Dense(8), nn.BatchNorm(), nn.ReLU(), nn.Dropout(0.3), nn.Dense(3)]
-# Parts of a fit that replace the usual ones; `data` changes the table, `spec` the DataSpec, `training` its settings.
+# Overrides of the default fit: `data` changes the rows, `spec` the DataSpec and `training` the Training.
 OPTIONS: dict[str, dict[str, Any]] = {
     "defaults": {},
     "float64": {"training": {"dtype": "float64"}},

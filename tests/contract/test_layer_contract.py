@@ -68,7 +68,7 @@ def test_input_gradient_is_the_adjoint(case: LayerCase, train: bool) -> None:
     if case.discrete:
         assert not s.run(x, u, train).dx.any()
         return
-    v = np.where(x == case.mark, 0, s.rng.standard_normal(x.shape))  # a mark that is moved is none
+    v = np.where(x == case.mark, 0, s.rng.standard_normal(x.shape))  # a perturbed mask value no longer masks
     up, down = (s.forward(s.vec, x + e * v, train)[0] for e in (eps, -eps))
     assert_same_slope(np.vdot(u, (up - down) / (2 * eps)), np.vdot(s.run(x, u, train).dx, v))
 
@@ -228,4 +228,4 @@ def test_multiply_adds_are_counted(case: LayerCase) -> None:
     madds = case.layer.madds(case.in_shape)
     assert isinstance(madds, int)
     names = {name.split("/")[-1] for name in case.layer.specs(case.in_shape)}
-    assert (madds > 0) == any(name.startswith(("W", "U")) for name in names)  # weights; a table is looked up
+    assert (madds > 0) == any(name.startswith(("W", "U")) for name in names)  # weight matrices, not embeddings

@@ -1,4 +1,4 @@
-"""A model in stages on several workers: one worker's numbers, no rank with more than its part, one clear end."""
+"""Model parallelism matches one worker's results, partitions the memory and fails cleanly."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ GRIDS = [(d, s, t) for d in EACH for s in EACH for t in EACH if d * s * t <= 8]
 
 @dataclass(frozen=True)
 class Watched(ModelParallel):
-    """Keeps sight of what each rank holds."""
+    """Records the model partition that each rank holds."""
 
     peers: tuple[list[WorkerContext], ...] = ([],)
 
@@ -75,7 +75,7 @@ def alone() -> TrainedModel:
 
 @pytest.mark.parametrize(("replicas", "stages", "slices"), GRIDS)
 def test_every_grid_equals_one_worker(replicas: int, stages: int, slices: int, alone: TrainedModel) -> None:
-    """Also in what the callbacks are told; and no rank holds more than its part."""
+    """Callback logs match too, and each rank holds only its partition."""
     strategy = Watched(stages, slices, peers=([],))
     assert_equal(train(strategy, replicas * stages * slices), alone)
     held = [peer.run for peer in sorted(strategy.peers[0], key=lambda peer: peer.comm.rank)]
@@ -84,7 +84,7 @@ def test_every_grid_equals_one_worker(replicas: int, stages: int, slices: int, a
         assert len({run.params.tobytes() for run in held[number::parts]}) == 1  # replicas
     sizes = [run.params.size for run in held[:parts]]
     assert [run.opt_state["m"].size for run in held[:parts]] == sizes
-    assert sum(sizes) == alone.params.size or slices > 1  # slices have small layers in common
+    assert sum(sizes) == alone.params.size or slices > 1  # small layers are replicated
     assert max(sizes) < alone.params.size or parts == 1
 
 
@@ -97,12 +97,12 @@ def test_microbatch_count_does_not_change_the_result(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("grid", [(2, 1, 2), (3, 1, 3), (2, 2, 4), (4, 1, 8)])  # stages, slices, workers
+@pytest.mark.parametrize("grid", [(2, 1, 2), (3, 1, 3), (2, 2, 4), (4, 1, 8)])  # stages, tensor shards, workers
 @pytest.mark.parametrize(("schedule", "microbatches"), [("1f1b", 0), ("1f1b", 12), ("1f1b", 5), ("gpipe", 4)])
 def test_interleaving_does_not_change_the_result(
     grid: tuple[int, int, int], schedule: str, microbatches: int, alone: TrainedModel
 ) -> None:
-    """Microbatches go round the stages several times."""
+    """Each microbatch visits every worker several times."""
     stages, slices, workers = grid
     strategy = ModelParallel(stages, slices, microbatches, schedule, microbatches == 4, chunks=2)
     assert_equal(train(strategy, workers), alone)
@@ -161,7 +161,7 @@ MIXED = {  # nets for samples (6,) of integers below 9, and the layers to split,
 @pytest.mark.parametrize("kind", MIXED)
 @pytest.mark.parametrize("grid", [(1, 2), (1, 3), (2, 2)])
 def test_tensor_parallel_layers_equal_unsharded_layers(kind: str, grid: tuple[int, int]) -> None:
-    """BatchNorm on a slice of the features sees all rows of a microbatch. Other layers get all features again."""
+    """Feature-sharded BatchNorm sees the whole microbatch. Unsharded layers receive gathered features."""
     layers, split = MIXED[kind]
     tokens = pa.table({"features": list(np.arange(540).reshape(90, 6) ** 2 % 9 * 1.0), "label": np.arange(90) % 3})
     settings: dict[str, Any] = {"net": nn.Sequential([*layers, nn.Dense(3)]), "table": tokens}
@@ -204,12 +204,12 @@ def test_split_patterns_select_layers() -> None:
         strategy = Watched(1, 2, split=split, peers=([],))
         train(strategy, 2, net)
         held[split] = sum(peer.run.params.size for peer in strategy.peers[0]) - one
-    # In common: the bias of a layer that has a slice of the inputs, and layers that are not split.
+    # Replicated: the bias of a row-parallel layer, and unsharded layers.
     assert held == {(): 8, ("dense_0",): 8 + 8 * 3 + 3, ("dense_1",): 6 * 9 + 9 + 3}
 
 
 def test_mixup_works_per_microbatch() -> None:
-    """With one of them they are one worker's."""
+    """With one microbatch, the result equals a single worker's."""
     settings: dict[str, Any] = {"training": {"mixup": 0.3}}
     assert_equal(train(ModelParallel(3, microbatches=1), 3, **settings), train(TreeAggregate(), 1, **settings))
 
@@ -218,7 +218,7 @@ NORMALISED = nn.Sequential((nn.Dense(8), nn.BatchNorm(), nn.ReLU(), nn.Dense(7),
 
 
 def test_batch_norm_works_per_microbatch() -> None:
-    """With one of them its statistics, and the running ones, are one worker's."""
+    """With one microbatch, the batch and running statistics equal a single worker's."""
     settings: dict[str, Any] = {"net": NORMALISED, "optimizer": SGD(0.1, 0.9)}
     one = train(TreeAggregate(), 1, **settings)
     assert_equal(train(ModelParallel(3, microbatches=1), 3, **settings), one)
@@ -297,7 +297,7 @@ def test_an_exception_in_one_stage_ends_all(place: str, layer: int) -> None:
     layers = [nn.Dense(4), nn.Tanh(), nn.Dense(5), nn.Dense(3)]
     layers.insert(layer, Does(**{f"{place}_does": fall}))
     if place == "backward" and layer == 0:
-        layers.insert(0, nn.Dense(4))  # nobody asks the first layer for a gradient
+        layers.insert(0, nn.Dense(4))  # the first layer needs no input gradient
     with pytest.raises(TrainingError, match=r"rank \d \(host .*\) failed: ValueError: the layer says no"):
         train(ModelParallel(4), 8, nn.Sequential(layers), training={"epochs": 5})
     assert len(fell) == 1
@@ -380,13 +380,13 @@ def test_nonfinite_gradients_raise_or_are_skipped() -> None:
     ],
 )
 def test_invalid_partitionings_are_rejected(make: Callable[[], Strategy], workers: int, why: str) -> None:
-    with pytest.raises(ValueError, match=why):  # ConfigError is one
+    with pytest.raises(ValueError, match=why):  # includes ConfigError
         train(make(), workers)
 
 
 @pytest.mark.parametrize(("memory_gb", "stages"), [(0, 1), (1.3e-5, 1), (1.2e-5, 2), (7e-6, 4)])
 def test_auto_stage_count_respects_the_memory_limit(memory_gb: float, stages: int, alone: TrainedModel) -> None:
-    """All ranks of four would hold the whole small net, if they could; rows are spread anew for fewer readers."""
+    """Without the limit, all four ranks would be replicas. The data is resharded for fewer readers."""
     strategy = Watched("auto", memory_gb=memory_gb, peers=([],))
     assert_equal(train(strategy, 4), alone)
     sizes = sorted(peer.run.params.size for peer in strategy.peers[0])
@@ -395,19 +395,19 @@ def test_auto_stage_count_respects_the_memory_limit(memory_gb: float, stages: in
 
 
 def test_threads_share_the_free_memory(monkeypatch: pytest.MonkeyPatch, alone: TrainedModel) -> None:
-    """A small model goes where little is free."""
+    """A small model fits even when little memory is free."""
     monkeypatch.setattr(choice, "available_memory", lambda: 50 << 20)
     assert_equal(train(ModelParallel("auto"), 4), alone)
 
 
 def test_a_batch_size_beyond_the_rows_needs_no_more_memory() -> None:
-    """Nor does it take long to find the stages."""
+    """An oversized batch must not slow down partitioning either."""
     settings: dict[str, Any] = {"training": {"batch_size": 10**8, "epochs": 2}}
     assert_equal(train(ModelParallel("auto", memory_gb=0.001), 2, **settings), train(TreeAggregate(), 1, **settings))
 
 
 def test_recomputation_needs_less_memory(alone: TrainedModel) -> None:
-    """Of 8 microbatches only the inputs wait, of wide layers that have a few."""
+    """Only the narrow inputs of 8 microbatches are kept, not the wide activations."""
     wide, tight = nn.Sequential([nn.Dense(500), nn.Tanh(), nn.Dense(2), nn.Dense(3)]), 1.6e-4
     strategy = ModelParallel(2, microbatches=8, memory_gb=tight, cuts=("dense_2",))
     with pytest.raises(ConfigError, match=r"Raise strategy\.pipeline from 2, set strategy\.recompute, or lower"):
@@ -416,12 +416,12 @@ def test_recomputation_needs_less_memory(alone: TrainedModel) -> None:
 
 
 def test_the_number_of_workers_follows_from_the_slots() -> None:
-    """Whole replicas; where nothing limits them, one."""
+    """Slots are rounded down to complete replicas. Unlimited slots give one replica."""
     grid = ModelParallel(2, 2, on_insufficient_slots="run")
     assert grid.plan(0, Slots(None)) == (grid, 4)
     assert grid.plan(0, Slots(11)) == (grid, 8)
     assert grid.plan(12, Slots(11)) == (grid, 8)
-    assert ModelParallel("auto").plan(0, Slots(None))[1] == 0  # the backend's
+    assert ModelParallel("auto").plan(0, Slots(None))[1] == 0  # the backend's default
     with pytest.raises(ConfigError, match=r"on 4 workers, but this cluster has 3 task slots"):
         grid.plan(0, Slots(3))
 

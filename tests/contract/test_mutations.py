@@ -40,8 +40,8 @@ def places(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[Any, ...]]:
 
 def changed(value: Any, rng: np.random.Generator) -> tuple[Any, str]:
     """Replace or delete one random entry in a copy. Return the copy and a description of the change."""
-    value, found = copy.deepcopy(value), list(places(value))
-    path, new = found[rng.integers(len(found))], VALUES[rng.integers(len(VALUES))]
+    value, entry_paths = copy.deepcopy(value), list(places(value))
+    path, new = entry_paths[rng.integers(len(entry_paths))], VALUES[rng.integers(len(VALUES))]
     parent = value
     for key in path[:-1]:
         parent = parent[key]

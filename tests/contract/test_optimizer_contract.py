@@ -76,7 +76,7 @@ def test_updates_are_in_place_and_move_every_weight(case: OptimizerCase) -> None
     slots = {name: id(slot) for name, slot in state.items()}
     run(case.optimizer, params, state, grads[:1])
     assert (params != before).all()
-    assert ((params < before) == (grads[0] > 0)).all()  # downhill, each weight: decay is weaker here
+    assert ((params < before) == (grads[0] > 0)).all()  # the gradient outweighs weight decay here
     assert {name: id(slot) for name, slot in state.items()} == slots
 
 

@@ -1,4 +1,4 @@
-"""Modes whose workers have weights of their own: what all of them owe, and gossip written out plainly."""
+"""Invariants of strategies with per-worker weights, and gossip against a reference loop."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_pickles_and_compares(case: StrategyCase) -> None:
 
 
 def gradient_step(x: Array, batch: tuple[Array, Array, Array]) -> Array:
-    """What one plain SGD step at x adds to the weights; nothing where there are no rows."""
+    """Return the weight change of one plain SGD step at x, or zero for an empty minibatch."""
     return sgd_by_hand(x, [batch], LR, 0.0) - x if len(batch[1]) else np.zeros_like(x)
 
 
@@ -88,7 +88,7 @@ def test_metropolis_mixing_matches_a_reference_loop(order: Any, tmp_path: Path) 
 def test_push_sum_matches_a_reference_loop(tmp_path: Path) -> None:
     table = blobs(100)
     batches = minibatches(table, tmp_path)
-    a = (np.eye(3) + np.roll(np.eye(3), 1, axis=0)) / 2  # rank j keeps a half and sends one to j + 1
+    a = (np.eye(3) + np.roll(np.eye(3), 1, axis=0)) / 2  # rank j keeps half and sends half to j + 1
     x, w = np.stack([first_weights()] * 3), np.ones(3)
     for step in range(len(batches[0])):
         z = x / w[:, None]
@@ -116,7 +116,7 @@ def test_invalid_topology_is_rejected_before_launch() -> None:
 
 
 def test_averaging_with_period_one_and_a_full_graph_agree_where_shards_are_equal() -> None:
-    """Gossip weighs workers alike, averaging by their rows: the same with one row each in a minibatch."""
+    """Gossip weights workers equally and averaging by row count, so they agree at one row per worker."""
     table = blobs(90)
     gossip, averaged = train(table, Gossip(Full()), 1), train(table, ModelAveraging(1), 1)
     np.testing.assert_allclose(gossip.params, averaged.params, rtol=0, atol=1e-13)

@@ -1,4 +1,4 @@
-"""Parameter servers, against other modes that must give the same, and by what users may get wrong."""
+"""Compare parameter servers with equivalent strategies, and test invalid configurations."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_zero_staleness_equals_bsp() -> None:
 
 @pytest.mark.parametrize("window", [1, 3, 10**6])
 def test_bsp_windows_equal_model_averaging(window: int) -> None:
-    """A window ends with its epoch; so does a period here, or it goes on over both epochs."""
+    """Windows end at epoch boundaries. The averaging period here does too, or spans both epochs."""
     table, training = blobs(96), {"epochs": 1}
     served = train(table, ParameterServer("bsp", update_on="workers", window=window), training=training)
     averaged = train(table, ModelAveraging(window), training=training)
@@ -83,7 +83,7 @@ def test_pushes_are_compressed(compressor: Any) -> None:
 
 
 class Naps(Base):
-    """The thread that comes first sleeps longer than the others for all of their minibatches."""
+    """Makes the first thread a straggler that sleeps longer than the others need for all their minibatches."""
 
     def __init__(self, seconds: float) -> None:
         self.seconds, self.first = seconds, 0
@@ -96,7 +96,7 @@ class Naps(Base):
 
 
 def test_backup_worker_does_not_block_the_others() -> None:
-    """The others do not wait for the sleeper: what it brings late is dropped, and it joins them where they are."""
+    """The straggler's late push is dropped, and it rejoins at the current clock."""
     net = nn.Sequential((Naps(0.1), *mlp().layers))
     model = train(blobs(192), ParameterServer("bsp", backup=1), 4, net=net)
     assert model.history["step"] == [12, 24]
@@ -123,7 +123,7 @@ def test_skipped_gradients_leave_the_weights_as_they_are() -> None:
 
 
 class Fails(Callback):
-    """What goes wrong on the driver ends the fit."""
+    """A callback that raises an error on the driver."""
 
     def epoch_end(self, run: Any, record: Any) -> None:
         raise RuntimeError("a callback says no")

@@ -1,4 +1,4 @@
-"""Parameter servers whose workers push in groups: each group is as one worker that has the rows of all."""
+"""A group of parameter server workers behaves like one worker with all of the group's rows."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_group_equals_one_worker_with_the_same_rows(given: dict[str, Any], clip:
 
 @pytest.mark.parametrize("consistency", ["ssp", "async"])
 def test_all_workers_in_one_group_are_synchronous(consistency: Any) -> None:
-    """One group has nobody to wait for; 1 / groups of a step is a whole one."""
+    """A single group has no staleness, and its step scale 1 / groups is 1."""
     served = train(blobs(96), ParameterServer(consistency, group=4, damping="workers"), 4, optimizer=Adam(0.01))
     reduced = train(blobs(96), AllReduce(), 4, optimizer=Adam(0.01))
     np.testing.assert_allclose(served.params, reduced.params, rtol=0, atol=1e-12)
@@ -70,7 +70,7 @@ def test_all_workers_in_one_group_are_synchronous(consistency: Any) -> None:
 
 @pytest.mark.parametrize(("consistency", "most"), [("bsp", 0), ("ssp", 1), ("async", 12)])
 def test_only_group_leaders_push(consistency: Any, most: int, tmp_path: Path) -> None:
-    """7 workers are groups of 3, 3 and 1; an epoch of 6 steps is 6 pushes of each, or 18 in all, on each server."""
+    """7 workers form groups of 3, 3 and 1, so each server receives 18 pushes in an epoch of 6 steps."""
     strategy = ParameterServer(consistency, staleness=1, servers=2, group=3, trace=str(tmp_path))
     model = train(blobs(96), strategy, 7)
     assert model.history["step"] == [6, 12]
@@ -100,7 +100,7 @@ def test_backup_counts_groups() -> None:
 @pytest.mark.parametrize("consistency", ["bsp", "async"])
 @pytest.mark.parametrize("update_on", ["servers", "workers"])
 def test_groups_resume_from_a_checkpoint(consistency: Any, update_on: Any, tmp_path: Path) -> None:
-    """Also as other groups than before: slots that workers keep are those of the first of a group."""
+    """The grouping may change on resume. Worker-side optimizer state comes from the group leader."""
     given: dict[str, Any] = {"optimizer": Adam(0.01), "checkpoints": CheckpointPlan(str(tmp_path), every_steps=4)}
     train(blobs(96), ParameterServer(consistency, update_on=update_on), 4, **given)
     strategy = ParameterServer(consistency, update_on=update_on, group=3)

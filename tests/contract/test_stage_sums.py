@@ -1,4 +1,4 @@
-"""What replicas of a model in parts sum: compressed, and while the backward pass goes on."""
+"""Gradient reduction between model-parallel replicas, with compression and backward-pass overlap."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_bucketing_does_not_change_the_result(replicas: int, stages: int, slices
 )
 @pytest.mark.parametrize("rows", [90, 9])
 def test_bucketing_works_with_other_options(strategy: ModelParallel, rows: int) -> None:
-    """With few rows some replicas have none of a minibatch."""
+    """Small minibatches leave some replicas without rows."""
     settings: dict[str, Any] = {"table": blobs(rows), "training": {"clip": Training().clip}}
     assert_equal(train(strategy, 8, **settings), train(TreeAggregate(), 1, **settings))
 
@@ -84,7 +84,7 @@ def test_bucketing_does_not_change_asynchronous_results() -> None:
 
 @pytest.mark.parametrize(("stages", "slices"), [(1, 2), (2, 1)])
 def test_reduction_overlaps_the_backward_pass(stages: int, slices: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first layer of a stage waits, in the last backward pass, until gradients of a later one have left."""
+    """In the last backward pass, a stage's first layer blocks until a later layer's gradients are sent."""
     sent, calls, send = threading.Event(), list[bool](), ReductionThread.send
 
     def noting(reductions: ReductionThread, vec: Array) -> Any:
@@ -174,7 +174,7 @@ def summed(
 
 
 def lost(model: TrainedModel, found: Memories, workers: int, folder: Path) -> Array:
-    """What updates and all that is owed lack of the mean gradients of all minibatches."""
+    """Return the part of the summed mean gradients that is in neither the updates nor the residuals."""
     expected = means(table(ROWS, 3), BATCH, workers, folder, whole=True)
     first = model.model.init(np.random.default_rng((3, 0)), np.dtype("float64"))
     missing: Array = np.append(expected, [expected[-OUTPUTS:]] * 2) - (first - model.params) / LR - found.owed
@@ -183,7 +183,7 @@ def lost(model: TrainedModel, found: Memories, workers: int, folder: Path) -> Ar
 
 @pytest.mark.long
 @pytest.mark.parametrize("compressor", FEEDBACK)
-@pytest.mark.parametrize("grid", [(2, 1, 4), (1, 2, 4), (2, 2, 8)])  # stages, slices, workers
+@pytest.mark.parametrize("grid", [(2, 1, 4), (1, 2, 4), (2, 2, 8)])  # stages, tensor shards, workers
 def test_updates_plus_residuals_equal_the_mean_gradients(
     grid: tuple[int, int, int], compressor: Compressor, tmp_path: Path
 ) -> None:
@@ -233,7 +233,7 @@ def test_residuals_survive_a_change_of_grid_or_strategy(
 def test_restart_is_bitwise_identical(
     strategy: ModelParallel, workers: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """After an error within an epoch, and after an end."""
+    """Covers a restart after a mid-epoch error and a resume after a completed fit."""
     count = [1000]
 
     def fall(ctx: nn.Ctx) -> None:
@@ -255,7 +255,7 @@ def test_restart_is_bitwise_identical(
 
 @pytest.mark.parametrize(("stages", "slices"), [(2, 1), (1, 2), (2, 2)])
 def test_all_ranks_skip_the_same_step(stages: int, slices: int, tmp_path: Path) -> None:
-    """Once one worker has a gradient that is not finite, though the loss is. No other may send its own in vain."""
+    """One worker has a non-finite gradient with a finite loss. The others must not send their gradients."""
     errors, found = iter([0.0] * 3 + [np.nan]), Memories()
     net = nn.Sequential((nn.Dense(OUTPUTS), Shift(lambda: next(errors, 0.0)), Shift()))
     strategy = ModelParallel(stages, slices, 1, compressor=TOP, cuts=("shift_2",)[: stages - 1])
@@ -275,7 +275,7 @@ def test_incompatible_options_are_rejected(caplog: pytest.LogCaptureFixture) -> 
 
 
 def test_memory_estimate_includes_compressor_state() -> None:
-    """In each of two stages: weights, gradients, velocity, and of DGC two vectors more; outputs of one microbatch."""
+    """Each stage holds weights, gradients, velocity, two DGC vectors and one microbatch of activations."""
     net = nn.Sequential((nn.Dense(1000), nn.Dense(1), nn.Dense(3)))
     needed = 8 * ((3 + 2) * 7 * 1000 + 16 * 1000)
     strategy = ModelParallel(2, 1, 1, cuts=("dense_1",), compressor=DGC(0.1), memory_gb=1.001e-9 * needed)

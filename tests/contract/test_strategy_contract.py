@@ -1,4 +1,4 @@
-"""Every consistent mode is the same mathematics: any number of workers, the same weights as a plain loop."""
+"""Every synchronous strategy gives the weights of a serial reference loop, for any worker count."""
 
 from __future__ import annotations
 
@@ -43,17 +43,17 @@ def train(case: StrategyCase, table: pa.Table, workers: int, dtype: str = "float
 
 
 def minibatches(table: pa.Table, model: TrainedModel, folder: Path, epochs: int = EPOCHS) -> list[tuple[Array, ...]]:
-    """The rows of each minibatch, found from one shard that holds them all."""
+    """Read each global minibatch from a single shard that holds all rows."""
     with spool_local(iter(table.to_batches()), model.data.spec, 1, folder, labels=LABELS) as shards:
         reader = ShardReader(shards.handles[0], shards.info)
         plan = Plan(table.num_rows, BATCH, 3)
-        found = []
+        collected = []
         for epoch in range(epochs):
             for index in plan.batches(0, table.num_rows, epoch):
                 x, y, w = reader.train_batch(index)
-                found.append((x.astype(float), y, np.ones(len(y)) if w is None else w))
+                collected.append((x.astype(float), y, np.ones(len(y)) if w is None else w))
         reader.close()
-    return found
+    return collected
 
 
 def first_weights(dtype: str) -> Array:
@@ -62,7 +62,7 @@ def first_weights(dtype: str) -> Array:
 
 @functools.cache
 def alone(case: StrategyCase, dtype: str) -> Array:
-    """The weights of one worker that has all rows."""
+    """Return the weights from training on a single worker."""
     return train(case, blobs(100), 1, dtype).params
 
 

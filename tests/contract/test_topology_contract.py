@@ -88,7 +88,7 @@ def test_mixing_applies_the_matrix_and_preserves_the_mean(case: TopologyCase, si
 
 @balanced
 def test_disagreement_shrinks_at_the_spectral_rate(case: TopologyCase) -> None:
-    """No vector orthogonal to 1 shrinks by less than the gap says, and some vector by no more."""
+    """The spectral gap is a tight bound on the contraction of vectors orthogonal to 1."""
     product = np.eye(12)
     for step in range(24):
         product = mixing_matrix(case.topology, 12, step) @ product

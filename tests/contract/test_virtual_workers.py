@@ -1,4 +1,4 @@
-"""With virtual workers the number of real ones changes no bit of a fit."""
+"""With virtual workers, results are bitwise identical for any number of real workers."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def alone() -> TrainedModel:
 @pytest.mark.parametrize("strategy", [TreeAggregate(), AllReduce()], ids=["tree", "allreduce"])
 @pytest.mark.parametrize("workers", [1, 2, 3, 5, 11])
 def test_bitwise_identical_for_any_worker_count(strategy: Strategy, workers: int, alone: TrainedModel) -> None:
-    """More workers than virtual ones are as many as those."""
+    """The worker count is capped at the number of virtual workers."""
     model = train(strategy, workers)
     assert_same_bits(model, alone)
     assert len(model.data.train_counts) == min(workers, VIRTUAL)
@@ -70,7 +70,7 @@ def test_bitwise_identical_for_any_core_count(alone: TrainedModel, monkeypatch: 
 
 @pytest.mark.parametrize("virtual", [1, 3, 6])
 def test_any_virtual_worker_count_is_reproducible(virtual: int) -> None:
-    """Also with rows that are mixed with others of the same virtual worker, and with several minibatches an update."""
+    """Also covers mixup and gradient accumulation."""
     training = {"virtual_workers": virtual, "mixup": 0.4, "accumulate": 2}
     models = [train(s, n, training=training) for s, n in ((TreeAggregate(), 1), (AllReduce(), 2), (AllReduce(), 5))]
     for model in models[1:]:
@@ -79,7 +79,7 @@ def test_any_virtual_worker_count_is_reproducible(virtual: int) -> None:
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 def test_result_equals_a_fit_without_virtual_workers(dtype: str) -> None:
-    """Where neither random numbers nor statistics depend on who has which rows."""
+    """This holds if neither random draws nor batch statistics depend on the row assignment."""
     plain = train(TreeAggregate(), 1, mlp(), training={"dtype": dtype, "virtual_workers": None})
     model = train(AllReduce(), 3, mlp(), training={"dtype": dtype})
     np.testing.assert_allclose(model.params, plain.params, rtol=0, atol=100 * tolerance(dtype))
@@ -124,7 +124,7 @@ def test_batched_layers_are_batch_invariant(dtype: str, freeze: tuple[str, ...])
     ids=["dense", "fft"],
 )
 def test_uneven_row_counts_are_reproducible(on: bool, net: nn.Layer) -> None:
-    """BLAS and Fourier transforms round a row in one way or another by how many there are."""
+    """Rounding in BLAS and FFTs depends on the number of rows."""
     if on:
         pytest.importorskip("numba")
     with compiling(on):
@@ -180,7 +180,7 @@ def test_incompatible_options_are_rejected(strategy: Strategy, message: str) -> 
 
 
 def in_halves(terms: list[Array]) -> Array:
-    """The sum along a tree whose left half is as large as a power of two can be."""
+    """Sum along a binary tree whose left subtree has the largest possible power-of-two size."""
     if len(terms) == 1:
         return terms[0]
     left = 1 << ((len(terms) - 1).bit_length() - 1)

@@ -1,4 +1,4 @@
-"""Pages in a headless Chromium, where the machine has one."""
+"""Render pages in headless Chromium, if it is installed."""
 
 from __future__ import annotations
 
@@ -16,10 +16,7 @@ COMPLAINT = re.compile(r"CONSOLE.*|.*Uncaught.*")
 
 
 def opened(page: str, folder: Path, width: int = 1280) -> str:
-    """The page's elements as text once its scripts have run, without any message on the console.
-
-    Skips where there is no browser.
-    """
+    """Return the page's DOM after its scripts have run, and assert an empty console. Skip without a browser."""
     browser = next(filter(None, map(shutil.which, BROWSERS)), None)
     if browser is None:
         pytest.skip("no Chromium")

@@ -1,4 +1,4 @@
-"""A layer that does something while a network is trained."""
+"""A layer that runs test hooks during training."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["Does"]
 
 @dataclass(frozen=True)
 class Does(nn.Layer):
-    """The identity; calls `forward`, and in the backward pass `backward`, with the context."""
+    """An identity layer that calls the `forward` and `backward` hooks with the layer context."""
 
     forward_does: Callable[[nn.Ctx], None] = lambda ctx: None
     backward_does: Callable[[nn.Ctx], None] = lambda ctx: None

@@ -1,4 +1,4 @@
-"""Parameters whose values share one test."""
+"""Run many parameter values within a single test."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ __all__ = ["within"]
 
 
 def within(name: str, values: Iterable[Any]) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Runs a test for each value in turn. Like `pytest.mark.parametrize`, but as one test.
+    """Run a test for each value, like `pytest.mark.parametrize` but as one test item.
 
-    For thousands of cases that take less time than pytest's own work for a test. The traceback of a failure shows the
-    value among the arguments. The test must not skip: that would leave out the values that follow.
+    Use it for thousands of cases that are cheaper than pytest's per-test overhead. A failure's traceback shows the
+    value among the arguments. The test must not skip, because that would omit the remaining values.
     """
     cases = tuple(values)
 

@@ -1,4 +1,4 @@
-"""Convolutions of all kinds, and their definition as plain loops: what every algorithm is held against."""
+"""Convolution test cases and a loop-based reference for all convolution algorithms."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ each_case = pytest.mark.parametrize("case", CASES.values(), ids=CASES)
 
 
 def by_loops(x: np.ndarray, W: np.ndarray, win: Window, groups: int) -> np.ndarray:
-    """The definition, one output of all images at a time."""
+    """Compute a convolution from its definition, one output position at a time."""
     (kh, kw, k, filters), (sh, sw), (dh, dw) = W.shape, win.stride, win.dilation
     padded = np.pad(x, ((0, 0), *win.pads, (0, 0)))
     oh, ow = ((n - e) // s + 1 for n, e, s in zip(padded.shape[1:3], win.extent, win.stride, strict=True))

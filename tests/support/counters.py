@@ -1,4 +1,4 @@
-"""Numbers that count the operations done with them, and know how many of those wait for each other."""
+"""Instrumented numbers that count operations and track the critical path length."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def numbers(a: np.ndarray, counter: Counter) -> np.ndarray:
 
 
 def together(*arrays: Any) -> list[Any]:
-    """The arrays, their numbers ready only when all of them are: where a layer, or a step, begins."""
+    """Apply a barrier between layers or steps: give every number the greatest depth in the arrays."""
     last = max(n.depth for a in arrays for n in np.ravel(np.array(a, object)))
     return [
         np.array([replace(n, depth=last) for n in np.ravel(np.array(a, object))], object).reshape(np.shape(a))
@@ -76,7 +76,7 @@ def values(a: np.ndarray) -> np.ndarray:
 
 
 def reduce(f: Callable[[Number, Number], Number], terms: Iterable[Number]) -> Number:
-    """One number of many, always from the two that are ready first: no order is done sooner."""
+    """Reduce with minimal depth by always combining the two shallowest numbers."""
     ties = itertools.count()
     heap = [(n.depth, next(ties), n) for n in terms]
     heapq.heapify(heap)
@@ -91,7 +91,7 @@ largest = partial(reduce, lambda a, b: a.max(b))
 
 
 def dot(a: Iterable[Number], b: Iterable[Number], *more: Number) -> Number:
-    """sum a b, and what else is to be added."""
+    """Return the dot product of a and b, plus any extra terms."""
     return total([x * y for x, y in zip(a, b, strict=True)] + list(more))
 
 

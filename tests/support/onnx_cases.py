@@ -32,8 +32,8 @@ def claimed(without: Collection[str] = ()) -> list[Any]:
         for module in pkgutil.iter_modules(cases.__path__):
             if module.name.replace("_", "") in kinds and module.name not in without:
                 importlib.import_module(f"{cases.__name__}.{module.name}")
-    found = [case for case in cases._NodeTestCases if {n.op_type for n in case.model.graph.node} <= set(CONVERTERS)]
-    return sorted(found, key=lambda case: case.name)
+    supported = [case for case in cases._NodeTestCases if {n.op_type for n in case.model.graph.node} <= set(CONVERTERS)]
+    return sorted(supported, key=lambda case: case.name)
 
 
 def outputs(got: Imported, x: Array) -> Array:

@@ -1,4 +1,4 @@
-"""Groups of ranks for the tests of communication: threads of this process, or processes that can be killed."""
+"""Process groups for communication tests, with ranks as threads or as killable processes."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ from sparkdl.comm.transport.tls import with_certificate
 from sparkdl.errors import SparkdlError
 
 SECRET = b"0123456789abcdef0123456789abcdef"
-SOON_S = 25.0  # what happens at once has happened by then on the busiest machine, and no default time-out has passed
+SOON_S = 25.0  # long enough for a busy machine, but shorter than every default timeout
 KINDS = ("inproc", "tcp", "streams", "tls", "shm")
 
 
 def options_of(kind: str, **settings: Any) -> TransportOptions:
-    """The options under which ranks of one host use this kind of channel."""
+    """Return transport options that select this kind of channel between ranks on one host."""
     extra = tls_options() if kind == "tls" else {"streams": 3} if kind == "streams" else {}
     return TransportOptions(shared_memory=kind == "shm", **{"interface": "lo", **extra, **settings})
 
 
 def thread_allgather(size: int) -> Callable[[str], list[str]]:
-    """An allgather for threads; each rank's text begins with its card, so that any order will do."""
+    """Create a rendezvous allgather for ranks that are threads. They may arrive in any order."""
     texts: list[str] = []
     barrier = threading.Barrier(size, timeout=300)
 
@@ -55,7 +55,7 @@ def thread_allgather(size: int) -> Callable[[str], list[str]]:
 
 
 def on_ranks(size: int, fn: Callable[[int], Any]) -> list[Any]:
-    """[fn(0), fn(1), ...], each in a thread; the first exception by rank is raised."""
+    """Return [fn(0), fn(1), ...], computed in threads. Re-raise the lowest rank's exception."""
     with ThreadPoolExecutor(size) as pool:
         return [future.result() for future in [pool.submit(fn, rank) for rank in range(size)]]
 
@@ -87,7 +87,7 @@ def group(kind: str, size: int, **settings: Any) -> Iterator[list[Transport]]:
 
 
 def run(transports: list[Transport], fn: Callable[[Transport], Any]) -> list[Any]:
-    """fn of each transport, in a thread of its own, all at once."""
+    """Call `fn` on every transport concurrently, each in its own thread."""
     return on_ranks(len(transports), lambda rank: fn(transports[rank]))
 
 
@@ -99,12 +99,12 @@ def held() -> tuple[int, int, int]:
 
 
 def shared_files() -> set[str]:
-    """What lies in the memory that processes share as files, but for named semaphores: nothing here makes those."""
+    """List the shared-memory files, except named semaphores, which sparkdl does not create."""
     return {name for name in os.listdir("/dev/shm") if not name.startswith("sem.")}
 
 
 def lasting_files(before: set[str]) -> set[str]:
-    """The new ones that stay. Others on this machine, such as tests beside these, may put files there for a moment."""
+    """List new shared-memory files that persist, ignoring transient files of other processes."""
     deadline = time.monotonic() + SOON_S
     while (new := shared_files() - before) and time.monotonic() < deadline:
         time.sleep(0.01)
@@ -113,7 +113,7 @@ def lasting_files(before: set[str]) -> set[str]:
 
 @contextmanager
 def nothing_kept() -> Iterator[tuple[int, int, int]]:
-    """Inside it all that is `held`, and files of shared memory, must go again; gives what is held at the start."""
+    """Assert that the block leaks no descriptors, threads or shared memory. Yield the initial resources."""
     before, files = held(), shared_files()
     yield before
     assert held() == before
@@ -121,7 +121,7 @@ def nothing_kept() -> Iterator[tuple[int, int, int]]:
 
 
 class SilentConnections:
-    """So many connections to an address that say nothing; each connects again as soon as it is closed there."""
+    """Holds idle connections to an address, reconnecting whenever the peer closes one."""
 
     def __init__(self, address: tuple[str, int], count: int) -> None:
         self._address, self._closed = address, threading.Event()
@@ -156,9 +156,9 @@ class SilentConnections:
 
 
 class Processes:
-    """Ranks as processes: each runs fn(transport, say, *args), and may `say` something before it returns.
+    """Runs fn(transport, say, *args) in one process per rank. `say` sends a value to the test.
 
-    `networks` names the network namespace of each rank, where they do not all stay in this one.
+    `networks` optionally names each rank's network namespace.
     """
 
     def __init__(
@@ -200,7 +200,7 @@ class Processes:
         os.kill(self._processes[rank].pid, what)
 
     def heard(self, rank: int, timeout_s: float = 60.0) -> Any:
-        """The next thing that the rank says; at the end what it returned, or the SparkdlError that it raised."""
+        """Receive a rank's next `say` value, or finally its result or the SparkdlError that it raised."""
         assert self._pipes[rank].poll(timeout_s), f"rank {rank} has not answered within {timeout_s} s"
         return self._pipes[rank].recv()
 

@@ -1,4 +1,4 @@
-"""Training written out plainly, with none of the package's loop, plan or strategies: what the modes must agree with."""
+"""A reference implementation of training, independent of sparkdl's loop, batch plan and strategies."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ def blobs(rows: int, width: int = 6, classes: int = 3, seed: int = 0, weights: b
 
 
 def mlp(hidden: int = 8, classes: int = 3) -> nn.Sequential:
-    """A net without state that depends on the batch, so that any split of a batch gives the same sums."""
+    """Build an MLP without batch statistics, so that any split of a batch gives the same sums."""
     return nn.Sequential((nn.Dense(hidden), nn.Tanh(), nn.Dense(classes)))
 
 
 def sgd_by_hand(params: Array, batches: list[tuple[Array, Array, Array]], lr: float, momentum: float) -> Array:
-    """`mlp` trained by momentum SGD on minibatches (x, y, w), forward and backward by formula."""
+    """Train `mlp` with momentum SGD on minibatches (x, y, w), using explicit formulas."""
     d, h = batches[0][0].shape[1], 8
     w1, b1, w2, b2 = np.split(params.copy(), np.cumsum([d * h, h, h * 3]))
     theta, velocity = [w1.reshape(d, h), b1, w2.reshape(h, 3), b2], [0.0] * 4
@@ -49,15 +49,15 @@ def sgd_by_hand(params: Array, batches: list[tuple[Array, Array, Array]], lr: fl
 
 
 def tolerance(dtype: str) -> float:
-    """How far two orders of summation may lie apart."""
+    """Return the tolerance for results that differ only in summation order."""
     return {"float32": 1e-6, "float64": 1e-12}[dtype]
 
 
 def steps(rows: int, batch_size: int) -> int:
-    """Minibatches of an epoch."""
+    """Return the number of minibatches per epoch."""
     return math.ceil(rows / batch_size)
 
 
 def lasting_threads() -> set[threading.Thread]:
-    """The threads of this process, without that of the live page, which serves all fits and opens with a long one."""
+    """List this process's threads, except the dashboard's, which outlives individual fits."""
     return {thread for thread in threading.enumerate() if thread.name != "sparkdl-dashboard"}

@@ -1,4 +1,4 @@
-"""What tests of searches have in common: a space, and a network that fails in the ways that networks do."""
+"""Fixtures for hyperparameter search tests: a search space and a network with injectable failures."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SPACE: dict[str, Any] = {"optimizer.lr": LogUniform(1e-4, 0.1), "model.hidden": 
 
 @dataclass(frozen=True)
 class Quits(nn.Layer):
-    """The identity, whose process ends where it is asked to."""
+    """An identity layer that can terminate its process."""
 
     how: str
 

@@ -1,4 +1,4 @@
-"""What the processes of Spark that tests start have in common."""
+"""Shared settings for the Spark processes that tests start."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-# They live for seconds: what the second compiler and a concurrent collector would do, they do not live to gain from.
+# These JVMs run for only seconds, too briefly to benefit from the C2 compiler or a concurrent collector.
 PLAIN_JVM = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
-# Spark's classes as `make test` has archived them. Without the file, or with one of another Java, they are loaded.
+# The class archive built by `make test`. The JVM ignores a missing or incompatible archive.
 JVM = f'{PLAIN_JVM} -Xlog:disable -XX:SharedArchiveFile="{ROOT}/.venv/spark.jsa"'
 
 
 def environment(**extra: str) -> dict[str, str]:
-    """As a shell has it that knows which Python to use and where this package lies, and nothing of this session."""
+    """Build a subprocess environment that finds Python and sparkdl but not the current Spark session."""
     kept = {k: v for k, v in os.environ.items() if not k.startswith(("SPARK", "PYSPARK", "PYTHON"))}
     own = {"PYSPARK_PYTHON": sys.executable, "PYTHONPATH": str(ROOT), "SPARK_LOCAL_IP": "127.0.0.1"}
     options = {"SPARK_SUBMIT_OPTS": JVM, "SPARK_DAEMON_JAVA_OPTS": JVM, "SPARK_LAUNCHER_OPTS": PLAIN_JVM}

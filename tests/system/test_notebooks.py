@@ -1,4 +1,4 @@
-"""The notebooks run as they stand, and what they save is read in another session with the same predictions."""
+"""The notebooks run unmodified, and their saved models predict identically in another session."""
 
 from __future__ import annotations
 
@@ -19,17 +19,19 @@ KEEP = """scored.select("label", "prediction", "probability", "rawPrediction").w
 
 
 def outputs(notebook: Any) -> list[list[str]]:
-    """What kinds of output each cell has."""
+    """List the output types of each cell."""
     return [[output.output_type for output in cell.get("outputs", ())] for cell in notebook.cells]
 
 
 def run(name: str, folder: Path, more: str = "") -> None:
-    """The notebook runs in a copy of the project's folders, and shows what the stored one does."""
+    """Run a notebook in a copy of the project and compare its output types with the stored ones."""
     (folder / "data").symlink_to(ROOT / "data")
     (folder / "notebooks").mkdir()
     path = ROOT / "notebooks" / name
-    found = executed(path, folder / "notebooks", environment(), more)
-    assert outputs(found) == outputs(nbformat.read(path, as_version=4)), "Run scripts/run_notebooks.py, and look at it."
+    notebook = executed(path, folder / "notebooks", environment(), more)
+    assert outputs(notebook) == outputs(nbformat.read(path, as_version=4)), (
+        "Run scripts/run_notebooks.py, and look at it."
+    )
 
 
 @pytest.mark.parametrize("name", ["first-model", "images", "modes", "retraining", "sequence"])
@@ -38,7 +40,7 @@ def test_a_notebook_runs_as_it_stands(tmp_path: Path, name: str) -> None:
 
 
 def test_a_pipeline_with_cross_validation(spark: SparkSession, tmp_path: Path) -> None:
-    """Two fits at a time compete for two slots. What this session reads predicts the same, bit for bit."""
+    """Two concurrent fits compete for two slots. The reloaded model's predictions are bitwise identical."""
     run("pipeline.ipynb", tmp_path, KEEP)
     model = PipelineModel.load(str(tmp_path / "out/income-pipeline"))
     test = spark.read.csv(str(ROOT / "data/income/test.csv"), header=True, inferSchema=True)

@@ -1,4 +1,4 @@
-"""Training on real Spark: the same weights as threads give, nothing left behind, failures in one message."""
+"""Training on Spark matches local threads, leaks nothing and reports each failure in one message."""
 
 from __future__ import annotations
 
@@ -217,7 +217,7 @@ def test_worker_exception_reaches_the_caller(spark: SparkSession) -> None:
     with pytest.raises(TrainingError, match="the layer says no") as error:
         fit(df, nn.Sequential((Broken(), nn.Dense(3))), SPEC)
     assert "at org.apache" not in str(error.value)
-    assert train(df).history  # the session goes on
+    assert train(df).history  # the session is still usable
 
 
 @pytest.mark.long

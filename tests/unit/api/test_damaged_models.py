@@ -58,7 +58,7 @@ def test_bit_flips_and_truncation_are_detected(model: Path, name: str) -> None:
             same = sparkdl.load(str(model))
         except ModelFormatError:
             continue
-        assert b'"crc32"' not in path.read_bytes()[-40:]  # the name of the seal itself was hit
+        assert b'"crc32"' not in path.read_bytes()[-40:]  # the checksum's own key was corrupted
         np.testing.assert_array_equal(same.predict(X), right)
     for size in (0, 1, len(data) // 2, len(data) - 1):
         path.write_bytes(data[:size])
@@ -154,5 +154,5 @@ def test_integer_weights_without_a_scale_are_rejected(model: Path, kind: type, w
 def test_oversized_files_are_rejected(model: Path) -> None:
     for name in FILES:
         with (model / name).open("r+b") as f:
-            f.truncate(1 << 40)  # takes no room on the disk
+            f.truncate(1 << 40)  # a sparse file
         load_error(model)

@@ -1,7 +1,6 @@
-"""Models and checkpoints that earlier versions wrote: they load, and training goes on from them as it would have then.
+"""Models and checkpoints from earlier releases load and resume with unchanged results.
 
-Run as a script, this file writes those of the present version to tests/golden/VERSION: once, before a release, never
-over what is there.
+Run this file as a script once before a release to write tests/golden/VERSION. Never overwrite existing files.
 """
 
 from __future__ import annotations
@@ -88,7 +87,7 @@ def test_each_strategy_resumes_from_an_old_checkpoint(version: str, mode: str, t
     shutil.copytree(GOLDEN / version / mode, tmp_path / mode)
     model = train(*MODES[mode], EPOCHS, tmp_path / mode)
     assert model.history["epoch"] == list(range(1, EPOCHS + 1))
-    expected = np.load(GOLDEN / version / f"{mode}.npy")  # of a run that was not broken off
+    expected = np.load(GOLDEN / version / f"{mode}.npy")  # from an uninterrupted run
     np.testing.assert_allclose(model.params, expected, rtol=0, atol=1e-12)
 
 

@@ -684,7 +684,7 @@ values = plain | st.lists(plain, max_size=2) | st.dictionaries(st.text(max_size=
 
 @st.composite
 def confused(draw: st.DrawFn) -> dict[str, Any]:
-    """The full configuration with one value of another type, or one more key, somewhere."""
+    """Corrupt the full configuration with one mistyped value or one unknown key."""
     tables = tomllib.loads(FULL)
     section = draw(st.sampled_from(sorted(tables)))
     key = draw(st.sampled_from(sorted(tables[section])) | st.text(max_size=4))

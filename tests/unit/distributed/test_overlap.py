@@ -1,4 +1,4 @@
-"""Gradients that leave in pieces: every entry once, complete, in one order on all ranks; nothing is left by a fault."""
+"""Bucketed allreduce sends each finished gradient once, in the same order on all ranks, and cleans up on errors."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ SIZES = [0, 1, 30, 100, 400, 1 << 20]  # bytes of a bucket; the net's parameters
 
 
 class Twice:
-    """Stands in for the reduction thread, with a peer that sends the same: doubles at once, and notes which entries."""
+    """A fake reduction thread that doubles each bucket immediately and records its range."""
 
     def __init__(self, vec: nn.Array) -> None:
         self._vec, self.sent = vec, list[tuple[int, int] | str]()
@@ -65,7 +65,7 @@ def cut(layout: nn.Layout, vec: nn.Array, bucket_bytes: int, reductions: Any) ->
 
 
 def write(layout: nn.Layout, vec: nn.Array, path: str) -> None:
-    """What a layer's backward pass leaves: every entry of its parameters is its place + 1."""
+    """Emulate a layer's backward pass by setting each gradient entry to its index + 1."""
     for s in layout.trainable_segments:
         if not path or s.name.startswith(f"{path}/"):
             vec[s.start : s.stop] = np.arange(s.start, s.stop) + 1
@@ -102,7 +102,7 @@ def test_each_gradient_is_sent_once_in_any_layer_order(bucket_bytes: int, order:
     everywhere = None
     for _ in range(2):  # a step like any other
         vec[:] = np.arange(vec.size) + 1
-        vec[: LAYOUT.num_trainable] = np.nan  # whatever leaves before it is written stays NaN
+        vec[: LAYOUT.num_trainable] = np.nan  # entries sent too early stay NaN
         reductions.sent.clear()
         for path in paths:
             write(LAYOUT, vec, path)
@@ -115,7 +115,7 @@ def test_each_gradient_is_sent_once_in_any_layer_order(bucket_bytes: int, order:
 
 @pytest.mark.parametrize("bucket_bytes", SIZES)
 def test_message_order_matches_a_rank_without_rows(bucket_bytes: int) -> None:
-    """One calls `ready` from its layers, another from the whole net, a third has an empty minibatch and never does."""
+    """Ranks call `ready` per layer, once for the whole network, or never (empty minibatch)."""
     sent = []
     for paths in (LEAVES[::-1], LEAVES, [""], []):
         buckets, vec, reductions = buckets_over(LAYOUT, bucket_bytes)
@@ -135,14 +135,14 @@ def test_buckets_are_sent_during_the_backward_pass() -> None:
     last = max(LAYOUT.trainable_segments, key=lambda s: s.start).name.rpartition("/")[0]
     buckets.ready(last)
     assert len(reductions.sent) == 1
-    buckets.ready(LEAVES[0])  # a layer of the start cannot overtake those of the end
+    buckets.ready(LEAVES[0])  # early layers cannot overtake later ones
     assert len(reductions.sent) == 1
 
 
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("bucket_bytes", [1, 60])
 def test_every_layer_reports_its_gradients(case: LayerCase, bucket_bytes: int) -> None:
-    """Leaves, the whole net being one (path ""), and containers of any depth: twice what the plain pass adds up."""
+    """Covers leaf layers, a single-layer network (path "") and nested containers."""
     layout = nn.Layout(case.layer.specs(case.in_shape))
     buckets, vec, reductions = buckets_over(layout, bucket_bytes)
     params = layout.init(np.random.default_rng(0), np.dtype(np.float64))
@@ -172,8 +172,8 @@ def _no_threads_are_left() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("_no_threads_are_left")
-class TestCourier:
-    """Over threads that are ranks."""
+class TestReductionThread:
+    """Tests of the reduction thread, with ranks as threads."""
 
     @pytest.mark.parametrize("size", [2, 3, 5])
     @pytest.mark.parametrize("bucket_bytes", SIZES)
@@ -207,7 +207,7 @@ class TestCourier:
             waiting = couriers[0].send(np.ones(1000))
             while not stuck.running():
                 time.sleep(0.001)
-            couriers[0].close()  # the other never comes: its pass, or this one's, has failed
+            couriers[0].close()  # the peer never joins, as after a failed pass
             assert isinstance(stuck.exception(0), PeerAborted)
             assert waiting.cancelled() or waiting.exception(0) is not None
             told = couriers[1].send(np.ones(1000)).exception(2)

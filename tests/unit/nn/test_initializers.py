@@ -110,6 +110,6 @@ def test_chunked_initialization_is_bitwise_identical(
 ) -> None:
     whole = draw(initializer, (11, 3), 1).astype(np.float32)
     monkeypatch.setattr(init, "CHUNK_SIZE", 7)
-    found = np.empty((11, 3), np.float32)
-    init.draw_into(found, initializer, np.random.default_rng(1))
-    np.testing.assert_array_equal(found, whole)
+    actual = np.empty((11, 3), np.float32)
+    init.draw_into(actual, initializer, np.random.default_rng(1))
+    np.testing.assert_array_equal(actual, whole)

@@ -1,4 +1,4 @@
-"""What the pages show works: Python blocks run, TOML blocks are configurations, links lead to files."""
+"""Check the documentation: Python blocks run, TOML blocks are valid configurations and links resolve."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ BASE = {"data": {"train": "x.parquet", "features": ["x"], "label": "y"}, "model"
 
 
 def blocks(text: str, kind: str) -> list[str]:
-    """The blocks that start with ```kind, each preceded by as many blank lines as stand above it: errors point home."""
-    found = [match for match in FENCE.finditer(text) if match[1] == kind]
-    return ["\n" * text.count("\n", 0, match.start(2)) + match[2] for match in found]
+    """Extract the ```kind code blocks, padded with blank lines so that errors show the page's line numbers."""
+    matches = [match for match in FENCE.finditer(text) if match[1] == kind]
+    return ["\n" * text.count("\n", 0, match.start(2)) + match[2] for match in matches]
 
 
 def named(pages: list[Path]) -> list[object]:
@@ -30,7 +30,7 @@ def named(pages: list[Path]) -> list[object]:
 
 
 def pages_with(kind: str) -> list[object]:
-    """The pages that have such blocks."""
+    """List the pages that contain code blocks of this kind."""
     return named([page for page in PAGES if blocks(page.read_text(encoding="utf-8"), kind)])
 
 
@@ -81,6 +81,6 @@ def test_links_lead_to_files_and_headings(page: Path) -> None:
 
 
 def anchors(page: Path) -> set[str]:
-    """The headings of a page as links name them."""
+    """Return the link anchors of a page's headings."""
     headings = re.findall(r"^#+ (.+)$", FENCE.sub("", page.read_text(encoding="utf-8")), flags=re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}

@@ -69,10 +69,10 @@ def test_invalid_distribution_is_rejected(make: Any, message: str) -> None:
 @pytest.mark.parametrize("trials", [16, 64, 300])
 def test_trials_cover_each_key_and_pairs_of_them_evenly(trials: int) -> None:
     space = Space({key: Uniform(0, 1) for key in "abcd"})
-    found = [space.values(number, (0.1, 0.2, 0.3, 0.4)) for number in range(trials)]
+    sampled = [space.values(number, (0.1, 0.2, 0.3, 0.4)) for number in range(trials)]
     for key in "abcd":
-        values = sorted(f[key] for f in found)
+        values = sorted(f[key] for f in sampled)
         assert max(np.diff([0.0, *values, 1.0])) < 5 / trials
     for a, b in ("ab", "bc", "ad"):
-        quarters = Counter((f[a] > 0.5, f[b] > 0.5) for f in found)
+        quarters = Counter((f[a] > 0.5, f[b] > 0.5) for f in sampled)
         assert min(quarters.values()) > trials / 4 * 0.4

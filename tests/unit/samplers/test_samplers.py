@@ -93,8 +93,8 @@ def test_number_of_slots_changes_no_trial(name: str) -> None:
     def cost(trial: Trial) -> float:
         return distance(trial) if name != "evolution" else abs((work(trial.values) or 0) - 50_000)
 
-    found = [{f.trial.key: f.trial for f in play(sampler, problem, cost, slots)} for slots in (1, 2, 5)]
-    assert found[0] == found[1] == found[2]
+    results = [{f.trial.key: f.trial for f in play(sampler, problem, cost, slots)} for slots in (1, 2, 5)]
+    assert results[0] == results[1] == results[2]
 
 
 @pytest.mark.parametrize("name", [*SAMPLERS, "asha"])
@@ -106,7 +106,7 @@ def test_search_resumes_from_records(name: str) -> None:
 
 
 def test_first_random_trial_is_baseline() -> None:
-    trials = [found.trial for found in play(RandomSearch(4), PROBLEM)]
+    trials = [results.trial for results in play(RandomSearch(4), PROBLEM)]
     assert trials[0].values == {}
     assert all(trial.values.keys() == SPACE.distributions.keys() for trial in trials[1:])
     other = play(RandomSearch(4), replace(PROBLEM, seed=4))
@@ -114,46 +114,46 @@ def test_first_random_trial_is_baseline() -> None:
 
 
 def test_grid_has_every_combination_once() -> None:
-    values = [tuple(found.trial.values.values()) for found in play(GridSearch(2), PROBLEM)]
+    values = [tuple(results.trial.values.values()) for results in play(GridSearch(2), PROBLEM)]
     assert sorted(values) == [(lr, units, loss) for lr in (1e-4, 1.0) for units in (4, 64) for loss in ("a", "b")]
 
 
 def test_halving_promotes_the_best_half_as_soon_as_it_is_known() -> None:
     costs = [3.0, 1.0, 2.0, 0.0]
-    found = play(SuccessiveHalving(4, reduction=2, rungs=2), PROBLEM, lambda trial: costs[trial.number])
-    assert [f.trial.key for f in found] == [(0, 0.5), (1, 0.5), (1, 1.0), (2, 0.5), (3, 0.5), (3, 1.0)]
-    assert found[2].trial.source == (1, 0.5)
-    assert found[2].trial.values == found[1].trial.values
+    results = play(SuccessiveHalving(4, reduction=2, rungs=2), PROBLEM, lambda trial: costs[trial.number])
+    assert [f.trial.key for f in results] == [(0, 0.5), (1, 0.5), (1, 1.0), (2, 0.5), (3, 0.5), (3, 1.0)]
+    assert results[2].trial.source == (1, 0.5)
+    assert results[2].trial.values == results[1].trial.values
 
 
 @pytest.mark.parametrize("slots", [1, 8])
 def test_halving_trains_few_to_the_end_and_the_best_among_them(slots: int) -> None:
-    found = play(SuccessiveHalving(64), PROBLEM, slots=slots)
-    ends = {f.trial.number for f in found if f.trial.share == 1}
-    best = min((f for f in found if f.trial.share == 1 / 16), key=lambda f: f.cost)
+    results = play(SuccessiveHalving(64), PROBLEM, slots=slots)
+    ends = {f.trial.number for f in results if f.trial.share == 1}
+    best = min((f for f in results if f.trial.share == 1 / 16), key=lambda f: f.cost)
     assert best.trial.number in ends
     assert 4 <= len(ends) <= 8
-    shares = {f.trial.number: f.trial.share for f in sorted(found, key=lambda f: f.trial.share)}
+    shares = {f.trial.number: f.trial.share for f in sorted(results, key=lambda f: f.trial.share)}
     assert len(shares) == 64
     assert sum(shares.values()) < 16  # whole trainings, for 64 trials
 
 
 def test_halving_always_completes_one_trial() -> None:
-    found = play(SuccessiveHalving(2), PROBLEM)
-    assert [f.trial.share for f in found] == [1 / 16, 1 / 16, 1 / 4, 1]
+    results = play(SuccessiveHalving(2), PROBLEM)
+    assert [f.trial.share for f in results] == [1 / 16, 1 / 16, 1 / 4, 1]
 
 
 @pytest.mark.parametrize("sampler", [SuccessiveHalving(9), PopulationBased(4, 3), Evolution(12, population=4)], ids=str)
 def test_search_of_which_every_trial_fails_ends(sampler: Sampler) -> None:
     problem = NETWORKS if isinstance(sampler, Evolution) else PROBLEM
-    found = play(sampler, problem, lambda trial: math.inf, slots=2)
-    assert {f.trial.source for f in found} == {None}
+    results = play(sampler, problem, lambda trial: math.inf, slots=2)
+    assert {f.trial.source for f in results} == {None}
 
 
 def test_worst_members_copy_best_members() -> None:
-    found = play(PopulationBased(8, 3), PROBLEM)
-    first = sorted((f for f in found if f.trial.share == 1 / 3), key=lambda f: f.cost)
-    second = {f.trial.number: f.trial for f in found if f.trial.share == 2 / 3}
+    results = play(PopulationBased(8, 3), PROBLEM)
+    first = sorted((f for f in results if f.trial.share == 1 / 3), key=lambda f: f.cost)
+    second = {f.trial.number: f.trial for f in results if f.trial.share == 2 / 3}
     best, rest, worst = ({f.trial.number for f in part} for part in (first[:2], first[:6], first[6:]))
     values = {f.trial.number: f.trial.values for f in first}
     assert all(second[n].source == (n, 1 / 3) and second[n].values == values[n] for n in rest)
@@ -173,10 +173,10 @@ def test_evolution_beats_random_mutation() -> None:
     def cost(trial: Trial) -> float:
         return abs((work(trial.values) or 0) - aim) / aim
 
-    found = play(Evolution(80, population=16), NETWORKS, cost)
-    assert found[0].trial.values == {LAYERS_KEY: LAYERS}
-    assert all((work(f.trial.values) or math.inf) <= aim for f in found)
-    early, late = (np.mean([f.cost for f in part]) for part in (found[:16], found[-16:]))
+    results = play(Evolution(80, population=16), NETWORKS, cost)
+    assert results[0].trial.values == {LAYERS_KEY: LAYERS}
+    assert all((work(f.trial.values) or math.inf) <= aim for f in results)
+    early, late = (np.mean([f.cost for f in part]) for part in (results[:16], results[-16:]))
     assert late < early / 2
 
 

@@ -236,14 +236,14 @@ def test_averaging_pays_for_communication_once_a_period(period):
 
 
 def test_everyone_waits_for_the_slowest():
-    """The largest of P exponential times is 1 + 1/2 + ... + 1/P means."""
+    """The expected maximum of P exponential times is (1 + 1/2 + ... + 1/P) times their mean."""
     harmonic = sum(1 / k for k in range(1, 65))
     compute = Compute(1.0, "exponential")
     report = simulate(
         SimulatedAllReduce("recursive_doubling"), Cluster(64, LinkCost(1e-9, 0, 0)), compute, 4, steps=4000
     )
     assert report.throughput.step_s == pytest.approx(harmonic, rel=0.01)
-    # A period evens out: the sum of 100 such times is normal, about.
+    # The sum of 100 step times is approximately normal.
     report = simulate(
         SimulatedAveraging(100, "recursive_doubling"), Cluster(64, LinkCost(1e-9, 0, 0)), compute, 4, steps=20_000
     )
@@ -318,7 +318,7 @@ def test_pipeline_has_a_bubble_or_stale_weights(microbatches, late):
     [((1, 3), 4, (3 * 3 + 4) / 4 / 2, 1.5), ((2, 0), 8, 2.0, 2.0), ((1, 1), 2, 1.5, 1.0)],
 )
 def test_the_slowest_stage_sets_the_pace(loads, microbatches, waiting, flowing):
-    """Of M microbatches each stage s takes t_s: (M - 1) max t_s + sum t_s, or M max t_s where no minibatch waits."""
+    """M microbatches with stage times t_s take (M - 1) max t_s + sum t_s, or M max t_s if asynchronous."""
     fast = Cluster(2, LinkCost(0, 0, 0))
     for asynchronous, expected in ((False, waiting), (True, flowing)):
         mode = SimulatedPipeline(2, microbatches, asynchronous=asynchronous, loads=loads)
@@ -384,7 +384,7 @@ def test_gossip_waits_for_neighbours_alone():
 
 
 def test_asynchronous_gossip_delays_only_active_workers():
-    """Half of the workers pay for two messages a step, folded in at both ends; the others compute all the time."""
+    """Active workers wait for two messages and their reductions per step. Passive workers never wait."""
     swap = 2 * (MESSAGE_S + N * ETHERNET.gamma)
     report = simulate(SimulatedAsyncGossip(), Cluster(2), STEP, N, batch=5, steps=20)
     assert report.throughput.samples_per_s == pytest.approx(5 * (1 / (0.1 + swap) + 1 / 0.1), rel=0.01)
@@ -422,7 +422,7 @@ def test_ranks_of_a_host_share_its_port():
 @pytest.mark.parametrize("servers", [1, 4, 16])
 @pytest.mark.parametrize("workers", [64, 512, 4096])
 def test_bsp_takes_all_pushes_and_pulls_through_the_servers(workers, servers):
-    """2 P n beta / m of the servers' ports, n gamma / m of adding up P times, and an alpha a message."""
+    """A step costs 2 P n beta / m for transfers, P n gamma / m for reduction, and alpha per message."""
     ports = workers * (2 * ETHERNET.alpha + N * (2 * ETHERNET.beta + ETHERNET.gamma) / servers)
     result = step_s(SimulatedServers("bsp", servers=servers), Cluster(workers), steps=10)
     assert result == pytest.approx(0.1 + ETHERNET.alpha + ports, rel=0.01)
@@ -465,7 +465,7 @@ def test_backup_workers_hide_stragglers(backup):
 
 @pytest.mark.parametrize("needed", [4, 12])
 def test_backup_step_time_is_bounded_by_order_statistics(needed):
-    """The N-th of N + b exponential times comes after H(N + b) - H(b) means; a step takes no less: late ones lag."""
+    """A step takes at least H(N + b) - H(b) mean times, the expected N-th of N + b exponential times."""
     size, harmonic = 16, lambda n: sum(1 / k for k in range(1, n + 1))
     compute = Compute(1.0, "exponential")
     mode = SimulatedServers("bsp", backup=size - needed)
@@ -571,7 +571,7 @@ MODES = [
     SimulatedGossip(gossip.Ring(), listen=4),
     SimulatedAsyncGossip(),
     SimulatedServers("bsp"),
-    SimulatedServers("ssp", 2, servers=16),  # where ports decide, workers out of step are faster: both ways are in use
+    SimulatedServers("ssp", 2, servers=16),  # if bandwidth-bound, unsynchronized workers use both directions at once
     SimulatedServers("async", servers=4, colocated=True),
 ]
 

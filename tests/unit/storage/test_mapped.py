@@ -31,12 +31,12 @@ def in_a_file(array: np.ndarray[Any, Any]) -> bool:
 
 def test_file_backed_copy_has_the_same_values() -> None:
     array = np.array([[0, 0, 0, 1.5], [np.nan, 0, -2, 0]], np.float32)
-    found = mapped.moved(array)
-    assert in_a_file(found)
+    result = mapped.moved(array)
+    assert in_a_file(result)
     assert not in_a_file(array)
-    np.testing.assert_array_equal(found, array)
-    found += 1  # it can be written to
-    assert found[0, 0] == 1
+    np.testing.assert_array_equal(result, array)
+    result += 1  # it can be written to
+    assert result[0, 0] == 1
 
 
 def test_full_disk_falls_back_to_memory(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -44,9 +44,9 @@ def test_full_disk_falls_back_to_memory(monkeypatch: pytest.MonkeyPatch) -> None
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(os, "posix_fallocate", full)
-    found = mapped.moved(np.arange(10.0))
-    assert not in_a_file(found)
-    assert found.tolist() == list(range(10))
+    result = mapped.moved(np.arange(10.0))
+    assert not in_a_file(result)
+    assert result.tolist() == list(range(10))
 
 
 def test_small_arrays_stay_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -59,7 +59,7 @@ def test_small_arrays_stay_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_backing_file_is_unlinked(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    found = mapped.mapped_zeros((5, 2), np.int64)
-    assert in_a_file(found)
+    result = mapped.mapped_zeros((5, 2), np.int64)
+    assert in_a_file(result)
     assert not list(tmp_path.iterdir())
-    assert not found.any()
+    assert not result.any()

@@ -1,4 +1,4 @@
-"""How many microbatches a pipeline takes where the user leaves it open."""
+"""Tests for the automatic choice of a pipeline's microbatch count."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ROWS = 256
 
 
 def count(layers: list[Any], strategy: ModelParallel, **training: Any) -> int:
-    """Microbatches of a minibatch on one replica."""
+    """Return the number of microbatches per minibatch on one replica."""
     data = {"features": ["x"], "label": "y", "shape": [512], "synthetic": ROWS, "classes": [0, 1]}
     config = from_dict(
         {"data": data, "model": {"layers": layers}, "training": {"batch_size": ROWS, "epochs": 1, **training}}
@@ -31,20 +31,20 @@ def dense(*units: int) -> list[Any]:
 
 
 def test_light_stages_use_few_microbatches() -> None:
-    """Each costs time, and what waits for the others is short."""
+    """Per-microbatch overhead outweighs the small pipeline bubble."""
     assert count(dense(8, 8, 8, 2), ModelParallel(2)) == 1
     assert count(dense(8, 8, 8, 2), ModelParallel(2, microbatches=5)) == 5
 
 
 def test_heavy_stages_use_more_microbatches() -> None:
-    """Here 512 positions share the weights of each layer, so that these are read in no time."""
+    """512 positions share each layer's weights, so rereading the weights is cheap."""
     shared = [{"kind": "reshape", "shape": [512, 1]}, *dense(256, 256, 256, 256), "flatten", *dense(2)]
     assert count(shared, ModelParallel(2)) == 8
     assert count(shared, ModelParallel(4)) == 16
 
 
 def test_one_large_layer_leaves_little_to_overlap() -> None:
-    """The other stages wait for it, however the minibatch is cut."""
+    """The other stages wait for the large layer at any microbatch count."""
     begin, end = {"kind": "reshape", "shape": [512, 1]}, ["flatten", *dense(2)]
     assert count([begin, *dense(256, 256, 1), *end], ModelParallel(2)) == 2
     assert count([begin, *dense(256, 256, 256, 1), *end], ModelParallel(2)) == 8
@@ -64,5 +64,5 @@ def test_accumulated_minibatches_are_cut_one_by_one() -> None:
 
 @pytest.mark.parametrize("stages", [2, 3])
 def test_asynchronous_pipeline_uses_one_microbatch_per_stage(stages: int) -> None:
-    """So that no stage is more than one update late."""
+    """This limits every stage's staleness to one update."""
     assert count(dense(8, 8, 8, 2), ModelParallel(stages, asynchronous=True)) == stages

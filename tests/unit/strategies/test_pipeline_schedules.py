@@ -1,4 +1,4 @@
-"""Orders of work in a pipeline, played with stages that all take equally long, and cuts against all there are."""
+"""Simulate pipeline schedules with balanced stages, and compare stage boundaries with exhaustive search."""
 
 from __future__ import annotations
 
@@ -15,10 +15,7 @@ SIZES = [(stages, microbatches) for stages in (1, 2, 3, 4, 8) for microbatches i
 
 
 def played(name: str, stages: int, microbatches: int, chunks: int, message: float = 0.0) -> float:
-    """The time until all stages are done; each pass waits for the one that it needs. Fails where none can go on.
-
-    message: what one takes from a stage to the next, beside their passes.
-    """
+    """Simulate a schedule and return its total time, failing on deadlock. `message` is the inter-stage latency."""
     orders = [PIPELINE_SCHEDULES[name](s, stages, microbatches, chunks) for s in range(stages)]
     ends: dict[tuple[str, int, int], float] = {}
     clocks = [0.0] * stages
@@ -56,7 +53,7 @@ def test_idle_share_matches_the_formula(name: str, stages: int, microbatches: in
 @pytest.mark.parametrize("name", PIPELINE_SCHEDULES)
 @pytest.mark.parametrize("stages", [2, 3, 4])
 def test_communication_overlaps_computation(name: str, stages: int) -> None:
-    """Only those that fill and empty the pipeline are waited for."""
+    """Messages add time only while the pipeline fills and drains."""
     assert played(name, stages, 16, 1, message=0.5) == pytest.approx(3.0 * 16 + (stages - 1) * (3.0 + 2 * 0.5))
 
 
@@ -96,19 +93,21 @@ def test_balanced_cuts_are_optimal(seed: int) -> None:
 
     every = [(0, *inner, n) for inner in itertools.combinations(range(1, n), stages - 1)]
     possible = [b for b in every if all(fits(s, *pair) for s, pair in enumerate(itertools.pairwise(b)))]
-    found = balanced_cuts(loads, sent, stages, fits)
+    chosen_cuts = balanced_cuts(loads, sent, stages, fits)
     if not possible:
-        assert found is None
+        assert chosen_cuts is None
     else:
-        assert found in possible
-        assert slowest(found) == min(map(slowest, possible))
+        assert chosen_cuts in possible
+        assert slowest(chosen_cuts) == min(map(slowest, possible))
 
 
 @pytest.mark.parametrize("sizes", [(1, 1, 1), (3, 2, 1), (2, 3, 4)])
 def test_grid_coordinates_round_trip(sizes: tuple[int, int, int]) -> None:
     grid = Grid(*sizes)
     places = [grid.place(rank) for rank in range(grid.size)]
-    assert [tuple(place) for place in places] == list(itertools.product(*map(range, sizes)))  # slices change fastest
+    assert [tuple(place) for place in places] == list(
+        itertools.product(*map(range, sizes))
+    )  # the tensor index varies fastest
     assert [grid.rank(*place) for place in places] == list(range(grid.size))
     assert grid.placement().readers.tolist() == [rank for rank, place in enumerate(places) if place.stage == 0]
     for rank, (d, s, t) in enumerate(places):

@@ -1,4 +1,4 @@
-"""What a parameter server makes of contributions, in any order of arrival."""
+"""Tests for how a parameter server applies pushes, in any order of arrival."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from sparkdl.strategies.parameter_server.weights import Contribution, OnArrival,
 def pushed(
     worker: int, clock: int, value: float, weight: float = 1.0, sequence: int | None = None, loss: float = 0.0
 ) -> Contribution:
-    """A mean of `value` from so much weight; a row weighs 1."""
+    """Build a push with mean gradient `value`, from rows of sample weight 1."""
     vec, buffers = np.array([value * weight]), np.array([value * weight])
     return Contribution(worker, clock + 1 if sequence is None else sequence, clock, vec, buffers, weight, weight, loss)
 
@@ -46,7 +46,7 @@ def test_clock_is_the_weighted_mean_in_any_arrival_order(order: tuple[int, ...])
         assert shard.progress == 0
         shard.push(pushed(worker, 0, values[worker], weights[worker]))
         assert shard.progress == (n == 2)
-    assert shard.part.params[0] == (1e16 + 2.0 - 1e16) / 4  # added in the order of the workers: the same bits
+    assert shard.part.params[0] == (1e16 + 2.0 - 1e16) / 4  # summing in worker order is deterministic
     assert shard.part.buffers[0] == shard.part.params[0]
 
 
@@ -68,7 +68,7 @@ def test_the_first_n_close_a_clock_and_the_others_are_dropped() -> None:
     assert not shard.push(pushed(1, 0, 100.0))
     assert shard.part.params[0] == 5 / 3
     assert (shard.figures.counted, shard.figures.dropped) == (3, 1)
-    # One that never comes does not hold the others up.
+    # A worker that never pushes does not block the others.
     for clock, worker in itertools.product(range(1, 6), (0, 2, 3)):
         shard.push(pushed(worker, clock, 1.0))
     assert shard.progress == 6

@@ -1,4 +1,4 @@
-"""What servers of large tables take from workers, and what they refuse."""
+"""Tests for the pushes that sparse embedding servers accept and reject."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def adding(params: Array, slots: dict[str, Array], segments: Sequence[Segment]) 
 
 
 def slice_of(rank: int) -> TableSlice:
-    """What one of two servers has of a table (10, 2) and of a layer; each entry of the table is its row's number."""
+    """Build one of two server shards of a layer and an embedding (10, 2) whose entries equal their row index."""
     model = Model(Sequential([Embedding(ROWS, 2), Flatten(), Dense(3)]), SoftmaxCrossEntropy(), (1,))
     (name,) = (s.name for s in model.layout.segments if s.shape == (ROWS, 2))
     shards = TableShards(model, LargeTables((LargeTable((name,), (0,), ROWS),)), 2, divided=True)
@@ -40,7 +40,7 @@ def slice_of(rank: int) -> TableSlice:
 
 
 def test_only_rows_that_were_sent_change() -> None:
-    """Row i of the second server is row 2 i + 1 of the table; those that two workers name have both contributions."""
+    """Row i of server 1 is embedding row 2 i + 1. Rows that two workers push receive both gradients."""
     part = slice_of(1)
     assert part.rows(np.arange(5)).tolist() == [1, 1, 3, 3, 5, 5, 7, 7, 9, 9]
     common = part.weights().size

@@ -1,4 +1,4 @@
-"""States and checkpoints that have of large tables the rows that changed: whoever puts them together has all."""
+"""Incremental snapshots and checkpoints store only changed embedding rows and restore the full state."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ TABLES = LargeTables((LargeTable(("ids/E",), (0,), 900), LargeTable(("words/E", 
 
 
 def begun() -> Run:
-    """A run that can tell which rows it has changed."""
+    """Create a training state that tracks changed embedding rows."""
     run, rng = Run(rng_vector(0, LAYOUT.size)), np.random.default_rng(1)
     run.opt_state = {"m": rng_vector(1, LAYOUT.num_trainable), "t": np.zeros(1, np.int64)}
     run.strategy_state = {"shared": rng_vector(2, LAYOUT.size), "own/m": rng.normal(size=(2, LAYOUT.num_trainable))}
@@ -55,7 +55,7 @@ def rng_vector(seed: int, size: int) -> Any:
 
 
 def advance(run: Run, steps: int, rng: np.random.Generator, count: int = 3) -> None:
-    """Change some rows of every array, and all that is no table."""
+    """Modify some embedding rows and all dense entries of every array."""
     for _ in range(steps):
         rows = np.unique(rng.integers(0, 1400, count))
         words = rows[rows >= 900] - 900
@@ -99,7 +99,7 @@ def test_incremental_checkpoint_restores_the_full_state(tmp_path: Path) -> None:
         bases[run.step] = state.get("builds_on", {}).get("name")
         assert state["format_version"] == (1 if bases[run.step] is None else 2)
     whole = [step for step, base in bases.items() if base is None]
-    assert 2 <= len(whole) <= 4  # whole again now and then
+    assert 2 <= len(whole) <= 4  # periodic full checkpoints
     assert all(base == f"step-{max(w for w in whole if w <= step):08d}" for step, base in bases.items() if base)
     sizes = {step: (tmp_path / f"step-{step:08d}" / "state.safetensors").stat().st_size for step in found}
     assert sizes[4] < sizes[6] < sizes[2] / 4
@@ -134,7 +134,7 @@ def test_best_weights_are_written_when_they_have_changed(tmp_path: Path) -> None
 def test_corrupt_base_falls_back_to_the_previous_full_checkpoint(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, damage: str
 ) -> None:
-    """With keep_last = 2 there are always two whole states."""
+    """keep_last = 2 always retains two full checkpoints."""
     run, saved, rng, found = begun(), kept(tmp_path, keep_last=2), np.random.default_rng(0), {}
     whole: list[int] = []
     while len(whole) < 3 or whole[-1] > run.step - 3:
@@ -167,7 +167,7 @@ def test_older_release_rejects_incremental_checkpoints(tmp_path: Path, monkeypat
 
 
 class Disk(LocalFiles):
-    """A disk on which so many bytes fit, and which may fail for another reason."""
+    """A file system with limited capacity and injectable I/O errors."""
 
     def __init__(self, folder: Path, capacity: int) -> None:
         self.folder, self.capacity, self.broken = folder, capacity, False
@@ -185,7 +185,7 @@ class Disk(LocalFiles):
 
 @within("seed", range(8))
 def test_no_full_disk_leaves_a_checkpoint_without_its_base(tmp_path: Path, seed: int) -> None:
-    """Random runs, stops, and failures of a disk of any size: what was written last can be read, and all that stays."""
+    """Under random stops and disk failures, the latest and all retained checkpoints stay readable."""
     rng, folder = np.random.default_rng(seed), tmp_path / str(seed)
     folder.mkdir()
     disk = Disk(folder, int(rng.uniform(1.2, 4.5) * 105_000) + 64_000)
@@ -203,7 +203,7 @@ def test_no_full_disk_leaves_a_checkpoint_without_its_base(tmp_path: Path, seed:
         newest = newest_checkpoint(LocalFiles(), str(folder))
         assert newest is not None or not readable
         readable = newest is not None
-        if rng.random() < 0.1 and newest is not None:  # the job is killed, and another one goes on
+        if rng.random() < 0.1 and newest is not None:  # the job is killed and a new one resumes
             run, saved = begun(), kept(folder, disk, **options)
             saved.restore(run)
             assert contents(run) == found[run.step]
@@ -277,7 +277,7 @@ def fit(strategy: Strategy, layers: Any = NET, data: Any = None, **more: Any) ->
 def test_resume_from_incremental_checkpoint_is_bitwise_identical(
     strategy: Strategy, says: bool, tmp_path: Path
 ) -> None:
-    """says: whether the mode says which rows it has changed."""
+    """`says` is True if the strategy reports its changed rows."""
     plan = CheckpointPlan(str(tmp_path), every_steps=4, keep_last=99)
     fit(strategy, checkpoints=plan, callbacks=[Stops(30)])
     there = sorted(tmp_path.glob("step-*"))
@@ -297,9 +297,9 @@ def test_resume_from_incremental_checkpoint_is_bitwise_identical(
 def test_workers_report_only_modified_rows(
     strategy: Strategy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The first state of each launch is whole. The result is that of whole states, though a worker fails.
+    """Each launch starts with a full snapshot, and recovery gives the same result as with full snapshots.
 
-    With 60 updates the fit ends within a round of 7.
+    With 60 updates, the fit ends in the middle of a round of 7.
     """
     sent, send, count = list[int](), Link.send, [0]
 

@@ -1,4 +1,4 @@
-"""Large tables: an update computes with the rows that it looks up, and gives what one of all rows would."""
+"""Sparse embedding updates use only the looked-up rows and match dense updates."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def rows() -> pa.Table:
 
 
 def fit(rows: pa.Table, optimizer: Optimizer, strategy: Strategy | None = None, workers: int = 1, **more: Any) -> Any:
-    """A model, and whether its fit knew of large tables."""
+    """Train a model. Return it and whether the fit used sparse embeddings."""
     known: list[bool] = []
     training = Training(epochs=2, batch_size=50, dtype="float64", dashboard=False)
     settings = {"strategy": strategy or TreeAggregate(), "workers": workers, "training": training, **more}
@@ -66,11 +66,11 @@ def fit(rows: pa.Table, optimizer: Optimizer, strategy: Strategy | None = None, 
 )
 def test_sparse_sgd_equals_dense_sgd(rows: pa.Table, optimizer: Optimizer, monkeypatch: pytest.MonkeyPatch) -> None:
     strategies = (TreeAggregate(), AllReduce(), AllReduce(shard_tables=True), ParameterServer("bsp"))
-    found = [fit(rows, optimizer, strategy, n) for strategy in strategies for n in (1, 3)]
+    actual = [fit(rows, optimizer, strategy, n) for strategy in strategies for n in (1, 3)]
     monkeypatch.setattr(tables, "SHARE", 2.0)
     expected, apart = fit(rows, optimizer)
     assert not apart
-    for model, apart in found:
+    for model, apart in actual:
         assert apart
         np.testing.assert_allclose(model.params, expected.params, rtol=0, atol=1e-12)
 
@@ -90,7 +90,7 @@ def test_sparse_sgd_equals_dense_sgd(rows: pa.Table, optimizer: Optimizer, monke
 def test_rounds_average_modified_rows(
     rows: pa.Table, settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """The same weights as with whole tables, also after a stop in the middle of a round."""
+    """The result matches dense averaging, even after a stop in the middle of a round."""
     strategy = ModelAveraging(**{"period": 7} | settings)
 
     def trained(folder: str, *epochs: int) -> Any:
@@ -101,13 +101,13 @@ def test_rounds_average_modified_rows(
         return model, apart
 
     spec = replace(SPEC, valid_fraction=0.2)
-    found, apart = trained("parts", 1, 2)
+    actual, apart = trained("parts", 1, 2)
     assert apart
     monkeypatch.setattr(tables, "SHARE", 2.0)
     expected, apart = trained("whole", 2)
     assert not apart
-    np.testing.assert_allclose(found.params, expected.params, rtol=0, atol=1e-12)
-    np.testing.assert_allclose(found.history["val_loss"], expected.history["val_loss"], rtol=1e-9)
+    np.testing.assert_allclose(actual.params, expected.params, rtol=0, atol=1e-12)
+    np.testing.assert_allclose(actual.history["val_loss"], expected.history["val_loss"], rtol=1e-9)
 
 
 class Changes(Callback):
@@ -131,7 +131,7 @@ class Changes(Callback):
 
 
 def test_unused_rows_do_not_change(rows: pa.Table) -> None:
-    """Momentum of Adam, and its decay, would move every row that it has ever seen."""
+    """With dense updates, Adam's momentum and weight decay would move every row seen so far."""
     changes = Changes()
     training = Training(epochs=2, batch_size=50, dashboard=False)
     sparkdl.fit(
@@ -179,7 +179,7 @@ def test_resume_is_bitwise_identical(rows: pa.Table, tmp_path: Path) -> None:
 
 
 def test_sharded_tables_clip_evaluate_and_resume_like_replicated_tables(rows: pa.Table, tmp_path: Path) -> None:
-    """Three workers with parts of the tables, then two with all of them, and one worker from the start."""
+    """Train on three sharded workers, resume on two replicated ones, and compare with a single worker."""
 
     def trained(epochs: int, strategy: Strategy, workers: int, folder: str) -> Any:
         training = Training(epochs=epochs, batch_size=50, dtype="float64", clip=Clip(norm=0.05), dashboard=False)
@@ -189,10 +189,10 @@ def test_sharded_tables_clip_evaluate_and_resume_like_replicated_tables(rows: pa
     spec = replace(SPEC, valid_fraction=0.2)
     expected = trained(2, TreeAggregate(), 1, "whole")
     trained(1, AllReduce(shard_tables=True), 3, "parts")
-    found = trained(2, AllReduce(), 2, "parts")
-    np.testing.assert_allclose(found.params, expected.params, rtol=0, atol=1e-12)
+    actual = trained(2, AllReduce(), 2, "parts")
+    np.testing.assert_allclose(actual.params, expected.params, rtol=0, atol=1e-12)
     for name in ("loss", "val_loss"):
-        np.testing.assert_allclose(found.history[name], expected.history[name], rtol=1e-9)
+        np.testing.assert_allclose(actual.history[name], expected.history[name], rtol=1e-9)
 
 
 def test_sharded_tables_survive_a_worker_failure(rows: pa.Table, caplog: pytest.LogCaptureFixture) -> None:
@@ -229,7 +229,7 @@ def test_sharded_tables_survive_a_worker_failure(rows: pa.Table, caplog: pytest.
 def test_servers_update_the_rows_that_they_are_sent(
     rows: pa.Table, workers: int, settings: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By plain gradient descent, the mean of what workers do by themselves is what they do together."""
+    """With plain SGD, the mean of the workers' updates equals the joint update."""
 
     def trained(epochs: int, strategy: Strategy, workers: int, folder: str) -> Any:
         training = Training(epochs=epochs, batch_size=50, dtype="float64", dashboard=False)
@@ -239,12 +239,12 @@ def test_servers_update_the_rows_that_they_are_sent(
     spec = replace(SPEC, valid_fraction=0.2)
     servers = ParameterServer(**{"consistency": "bsp"} | settings)
     trained(1, servers, workers, "parts")
-    found, apart = trained(2, servers, workers, "parts")
+    actual, apart = trained(2, servers, workers, "parts")
     monkeypatch.setattr(tables, "SHARE", 2.0)
     expected, whole = trained(2, TreeAggregate(), 1, "whole")
     assert (apart, whole) == (True, False)
-    np.testing.assert_allclose(found.params, expected.params, rtol=0, atol=1e-12)
-    np.testing.assert_allclose(found.history["val_loss"], expected.history["val_loss"], rtol=1e-9)
+    np.testing.assert_allclose(actual.params, expected.params, rtol=0, atol=1e-12)
+    np.testing.assert_allclose(actual.history["val_loss"], expected.history["val_loss"], rtol=1e-9)
 
 
 def test_servers_transfer_only_the_rows_in_use(rows: pa.Table, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -253,19 +253,19 @@ def test_servers_transfer_only_the_rows_in_use(rows: pa.Table, monkeypatch: pyte
     training = Training(epochs=1, batch_size=30, dtype="float64", dashboard=False)
     spec = replace(SPEC, features=("shop",), columns={"shop": Category(dim=50)})
     settings: dict[str, Any] = {"training": training, "spec": spec}
-    found = {}
+    actual = {}
     for share in (0.01, 2.0):
         monkeypatch.setattr(tables, "SHARE", share)
         servers = ParameterServer("async", factors=False)
         known: list[bool] = []
         settings["on_start"] = lambda task, known=known: known.append(task.tables is not None)
         model = sparkdl.fit(rows, net, optimizer=Adam(), strategy=servers, workers=2, **settings)
-        found[known[0]] = model.history["sent_mb"][-1]
-    assert found[True] < found[False] / 10
+        actual[known[0]] = model.history["sent_mb"][-1]
+    assert actual[True] < actual[False] / 10
 
 
 def test_shard_tables_requires_sparse_embeddings(caplog: pytest.LogCaptureFixture) -> None:
-    """Whether there are large ones may depend on the day's data, which must not end a nightly job."""
+    """Embedding sizes depend on the data, so small tables must not fail a scheduled job."""
     table, spread = pa.table({"x": [0.0, 1.0] * 20, "y": [0, 1] * 20}), AllReduce(shard_tables=True)
     models = [sparkdl.fit(table, "mlp", DataSpec(("x",), "y"), strategy=s, workers=2) for s in (spread, AllReduce())]
     assert np.array_equal(models[0].params, models[1].params)
@@ -331,6 +331,6 @@ def test_out_of_range_index_error_names_the_table() -> None:
 def test_every_tabular_network_supports_sparse_updates() -> None:
     shape = Inputs([Input("n"), Input("city", size=5000)])
     for name in ("wide_deep", "deepfm", "dcn_v2", "dlrm"):
-        found = LargeTables.of(Model(ZOO[name](shape, 2), SoftmaxCrossEntropy(), shape), rows=100)
-        assert found is not None, name
-        assert found.tables[0].size == 5000
+        actual = LargeTables.of(Model(ZOO[name](shape, 2), SoftmaxCrossEntropy(), shape), rows=100)
+        assert actual is not None, name
+        assert actual.tables[0].size == 5000

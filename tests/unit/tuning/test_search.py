@@ -124,7 +124,7 @@ def test_same_seed_gives_the_same_trials_on_any_slots() -> None:
 
 
 def test_failed_trials_are_recorded_and_search_continues() -> None:
-    """On processes, of which one is killed."""
+    """Trials run in processes, and one process is killed."""
     ways = ["diverges", "killed", "cannot be built", "well"]
     result = search_blobs({"model.how": ways}, fragile, sampler=GridSearch(), backend="processes")
     assert result.best.trial.values["model.how"] == "well"

@@ -148,7 +148,7 @@ def test_explicit_resume_folder_allows_differences(
     assert interrupted.updates == 7
     assert "though optimizer.lr was 0.03, is 0.01" in caplog.text
     assert "though the data changed from 60" in caplog.text
-    assert fit(blobs(shift=5.0), **options).updates == 11  # with what was done, not from the other folder again
+    assert fit(blobs(shift=5.0), **options).updates == 11  # resumes from the checkpoint, not the initial weights
 
 
 def test_explicit_resume_allows_a_new_optimizer_and_schedule(plan: CheckpointPlan, tmp_path: Path) -> None:
@@ -168,7 +168,7 @@ def test_fine_tuning_keeps_scaling_and_classes(tmp_path: Path) -> None:
     x = np.stack(blobs()["x"].to_numpy())
     before, after = (m.model.outputs(m.params, m.data.preprocess(x)) for m in (old, new))
     np.testing.assert_allclose(after[:, :2], before, atol=1e-5)
-    assert new.model.layout.views(new.params)["dense_2/W"][:, 2].any()  # drawn, as at the start of any fit
+    assert new.model.layout.views(new.params)["dense_2/W"][:, 2].any()  # randomly initialized
     new.save(str(tmp_path / "new"))
     assert sparkdl.load(str(tmp_path / "new")).classes == new.classes
     assert fit(blobs("cd"), **still | {"weights": str(tmp_path / "new")}, classes=("d", "c")).classes == (*"abcd",)

@@ -1,4 +1,4 @@
-"""Files read without Spark: one schema for all, types that lose nothing, and no more memory than a few batches."""
+"""Reading files without Spark: schema merging, lossless types and bounded memory."""
 
 from __future__ import annotations
 

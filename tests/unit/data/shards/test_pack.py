@@ -626,7 +626,7 @@ def test_memory_is_bounded_whatever_the_batch():
     assert sum(b.rows.num_rows for b in blocks) == 5
 
 
-# The way through the shuffle.
+# Encoding for the shuffle.
 
 
 @pytest.mark.parametrize(
@@ -661,7 +661,7 @@ def test_small_integers_are_narrowed_for_the_shuffle():
     sizes = {
         kind: len(to_wire(pack(batch(noise.tolist(), pa.list_(kind)))[0][0].rows)) for kind in (pa.int16(), pa.int64())
     }
-    assert max(sizes.values()) < 1.1 * noise.size  # about one byte for each of them, which no compression could shorten
+    assert max(sizes.values()) < 1.1 * noise.size  # about one byte per incompressible value
 
 
 # Statistics.

@@ -1,4 +1,4 @@
-"""Recurrent layers against plain loops, onnxruntime and torch; masks, cuts and recomputation."""
+"""Compare recurrent layers with loops, onnxruntime and torch; test masking, truncation and recomputation."""
 
 from __future__ import annotations
 
@@ -164,7 +164,7 @@ def test_masked_steps_are_ignored(cls: type, bidirectional: bool) -> None:
     ends, plain_ends = (subject(cls, **options, **more)[0] for more in ({"mask_value": -1.0}, {}))
     there = np.array([[1, 1, 1, 0, 0, 0, 0], [0, 0, 1, 1, 1, 1, 1], [1, 0, 1, 1, 0, 0, 1]], bool)
     x = np.where(there[:, :, None], RNG.standard_normal((3, T, D)), -1.0)
-    x[0, 0, :2] = -1  # some entries like the mark do not make a mark
+    x[0, 0, :2] = -1  # a partial match of the mask value does not mask
     dy = RNG.standard_normal((3, T, masked.out_shape((T, D))[1]))
     y, dx, g = run(masked, p, x, dy)
     y_end, dx_end, _ = run(ends, p, x, dy[:, 0])
@@ -206,7 +206,7 @@ def test_embedding_padding_is_masked() -> None:
 @pytest.mark.parametrize("recompute", [True, False])
 @pytest.mark.parametrize("truncate", [1, 3, 4])
 def test_truncation_cuts_the_gradient_of_the_state(cls: type, truncate: int, recompute: bool) -> None:
-    """The gradients are those of pieces, each of which is run from the states before it as constants."""
+    """The gradients equal those of separate chunks with detached initial states."""
     whole, p = subject(cls, return_sequences=True)
     cut, _ = subject(cls, return_sequences=True, truncate=truncate, recompute=recompute)
     x, dy = RNG.standard_normal((2, T, D)), RNG.standard_normal((2, T, H))
@@ -288,7 +288,7 @@ def test_recomputation_needs_less_memory() -> None:
         held[recompute] = tracemalloc.get_traced_memory()[0]
         tracemalloc.stop()
         assert cache
-    # All of it: gates, states, squashed memory of 3 layers over 144 steps; or states at 12 of them, and the input.
+    # Without recomputation: gates, states and tanh(c) of 3 layers over 144 steps. With it: 12 states and the input.
     everything = 3 * 144 * 8 * (4 + 1 + 1 + 1) * 32 * 4
     assert held[False] > everything
     assert held[True] < 0.1 * everything

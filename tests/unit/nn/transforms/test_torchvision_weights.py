@@ -91,24 +91,24 @@ def test_every_tensor_is_mapped(case: str) -> None:
     layout, state = Layout(ZOO[name](in_shape, 10, **options).specs(in_shape)), state_of(shapes)
     assert len(state) == tensors
     assert is_torchvision(state)
-    found, names = from_torchvision(layout, state), torchvision_names(layout)
-    assert {key: a.shape for key, a in found.items()} == layout.shapes()
+    converted, names = from_torchvision(layout, state), torchvision_names(layout)
+    assert {key: a.shape for key, a in converted.items()} == layout.shapes()
     assert sorted(names.values()) == sorted(key for key in state if not key.endswith("num_batches_tracked"))
     for ours, theirs in names.items():
-        assert found[ours].sum() == pytest.approx(state[theirs].sum(), rel=1e-3)
+        assert converted[ours].sum() == pytest.approx(state[theirs].sum(), rel=1e-3)
 
 
 def test_weights_are_transposed() -> None:
     state = state_of(CASES["resnet18"][2])
-    found = from_torchvision(layout_of("resnet18"), state)
+    converted = from_torchvision(layout_of("resnet18"), state)
     for f, c, i, j in [(0, 1, 2, 3), (63, 2, 6, 0)]:
-        assert found["conv2d_0/W"][i, j, c, f] == state["conv1.weight"][f, c, i, j]
+        assert converted["conv2d_0/W"][i, j, c, f] == state["conv1.weight"][f, c, i, j]
     assert np.array_equal(
-        found["residual_8/shortcut/conv2d_0/W"][0, 0], state["layer2.0.downsample.0.weight"][..., 0, 0].T
+        converted["residual_8/shortcut/conv2d_0/W"][0, 0], state["layer2.0.downsample.0.weight"][..., 0, 0].T
     )
-    assert np.array_equal(found["residual_10/body/batch_norm_4/var"], state["layer2.1.bn2.running_var"])
-    assert np.array_equal(found["residual_10/body/batch_norm_1/gamma"], state["layer2.1.bn1.weight"])
-    assert np.array_equal(found["dense_21/W"], state["fc.weight"].T)
+    assert np.array_equal(converted["residual_10/body/batch_norm_4/var"], state["layer2.1.bn2.running_var"])
+    assert np.array_equal(converted["residual_10/body/batch_norm_1/gamma"], state["layer2.1.bn1.weight"])
+    assert np.array_equal(converted["dense_21/W"], state["fc.weight"].T)
 
 
 def test_flattened_images_have_their_channels_last() -> None:
@@ -125,8 +125,8 @@ def test_head_can_be_skipped() -> None:
     layout, state = Layout(ZOO["resnet18"]((64, 64, 3), 3).specs((64, 64, 3))), state_of(CASES["resnet18"][2])
     with pytest.raises(ValueError, match=r"fc.weight \(10, 512\) does not fit dense_21/W \(512, 3\). .*head=False"):
         from_torchvision(layout, state)
-    found = from_torchvision(layout, state, head=False)
-    assert set(layout.shapes()) - set(found) == {"dense_21/W", "dense_21/b"}
+    converted = from_torchvision(layout, state, head=False)
+    assert set(layout.shapes()) - set(converted) == {"dense_21/W", "dense_21/b"}
 
 
 def test_mismatches_are_reported() -> None:

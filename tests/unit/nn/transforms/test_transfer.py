@@ -147,7 +147,7 @@ def test_custom_layer_can_be_frozen() -> None:
 # Evaluation, with which frozen statistics are compared, would leave out the dropout of one of them.
 @pytest.mark.parametrize("case", [c for c in LAYERS if c.id != "cnn-batch_norm-dropout"], ids=lambda case: case.id)
 def test_every_layer_may_be_frozen(case: LayerCase) -> None:
-    """Its constants keep their bits, and dx is what it is in training or, with frozen statistics, in evaluation."""
+    """Frozen values stay bitwise unchanged. dx matches training mode, or evaluation mode for frozen statistics."""
     specs = case.layer.specs(case.in_shape)
     if not specs:
         return

@@ -63,8 +63,8 @@ def accuracy_after(net: Layer, in_shape: Inputs, task: Task, steps: int) -> floa
 
 PAIRED = {
     "wide_deep": partial(wide_deep, hidden=(32,)),
-    "deepfm": partial(deepfm, hidden=()),  # the machine alone finds pairs
-    "dcn_v2": partial(dcn_v2, crosses=1, hidden=()),  # as does one crossing
+    "deepfm": partial(deepfm, hidden=()),  # the factorization machine alone learns pairs
+    "dcn_v2": partial(dcn_v2, crosses=1, hidden=()),  # so does one cross layer
     "dcn_v2-rank": partial(dcn_v2, rank=8, hidden=(16,), dropout=0.1),
     "dlrm": partial(dlrm, bottom=(), top=(32,)),
     "ft_transformer": partial(ft_transformer, dim=16, heads=2, blocks=1, dropout=0.0),

@@ -141,7 +141,7 @@ def test_bit_flip_never_restores_a_wrong_state(tmp_path: Path) -> None:
             state.write_bytes(whole[:at] + bytes([whole[at] ^ bit]) + whole[at + 1 :])
             run = make_run()
             checkpoints(tmp_path).restore(run)
-            right = runs[run.step]  # where the seal itself was hit, the state is right
+            right = runs[run.step]  # only the checksum was corrupted
             assert (run.counters(), run.schedule_state) == (right.counters(), right.schedule_state)
             assert run.history == right.history
 
@@ -368,7 +368,7 @@ def test_full_disk_evicts_oldest_checkpoints(tmp_path: Path, caplog: pytest.LogC
         assert "the disk is full: deleting checkpoint" in caplog.text
         larger = large(40)
         larger.strategy_state["memory"] = np.zeros(3_000_000, np.uint8)
-        saved.save(larger)  # the last one does not go for nothing
+        saved.save(larger)  # the last checkpoint is not deleted needlessly
         assert names(folder) == ["step-00000030"]
         assert "training continues without it: [Errno 28] No space left on device: '" in caplog.text
 
@@ -377,7 +377,7 @@ def test_insufficient_disk_space_fails_before_training(tmp_path: Path) -> None:
     saved = Checkpoints(Full(tmp_path, 1_200_000), str(tmp_path), LAYOUT)
     saved.begin(large(1))
     saved.save(large(1))
-    saved.begin(large(2))  # the older one may go
+    saved.begin(large(2))  # the older checkpoint may be deleted
     saved = Checkpoints(Full(tmp_path, 500_000), str(tmp_path / "other"), LAYOUT)
     with pytest.raises(ConfigError, match=r"a checkpoint takes 1\.1 MB, but .*other has .* MB free"):
         saved.begin(large(1))

@@ -46,7 +46,7 @@ def make_predictions(rows: int = 200, classes: int = 4) -> tuple[Any, Any, Any]:
 
 def test_accuracy_counts_correct_predictions() -> None:
     pred = [[0.7, 0.2, 0.1], [0.1, 0.1, 0.8], [0.3, 0.3, 0.4], [0.4, 0.4, 0.2]]
-    assert compute_metric(Accuracy(), pred, [0, 1, 2, 0]) == 0.75  # of two equal classes the first is meant
+    assert compute_metric(Accuracy(), pred, [0, 1, 2, 0]) == 0.75  # ties go to the first class
     assert compute_metric(Accuracy(), pred, [0, 1, 2, 1], [1, 2, 3, 4]) == (1 + 3) / 10
 
 
@@ -56,7 +56,7 @@ def test_accuracy_thresholds_a_single_output() -> None:
 
 def test_log_loss_matches_its_formula() -> None:
     pred, y, w = [[0.5, 0.25, 0.25], [0.1, 0.1, 0.8], [1.0, 0.0, 0.0]], [0, 2, 1], [1, 2, 1]
-    least = np.finfo(np.float64).eps  # a wrong certainty costs much, not everything
+    least = np.finfo(np.float64).eps  # a confident error has a large but finite loss
     assert compute_metric(LogLoss(), pred, y, w) == pytest.approx(-(np.log(0.5) + 2 * np.log(0.8) + np.log(least)) / 4)
     assert compute_metric(LogLoss(), [[0.8], [0.4]], [1, 0]) == pytest.approx(-(np.log(0.8) + np.log(0.6)) / 2)
 
