@@ -26,7 +26,7 @@ JAVA     := bash scripts/ensure_java.sh
 KERNELS  := $(BIN)/python -m sparkdl.compiled --quiet
 ARCHIVE  := bash scripts/archive_spark.sh || echo "Spark's classes were not archived; it starts without, which is slower." >&2
 NUMPY    := echo "Precompiling the kernels failed; they will be compiled on first use." >&2
-TESTED   := cloud plot image onnx delta iceberg test
+TESTED   := cloud pretrained plot image onnx delta iceberg test
 
 # Spark loads an incubator module, and the JVM's warning about it cannot be disabled.
 QUIET_JVM := (trap '' INT; grep --line-buffered -v 'WARNING: Using incubator modules' || true)

@@ -75,7 +75,7 @@ def _is_stochastic(node: object) -> bool:
         return any(map(_is_stochastic, node.values()))
     if isinstance(node, tuple | list):
         return any(map(_is_stochastic, node))
-    if isinstance(node, BatchNorm) or getattr(node, "rate" if isinstance(node, Dropout) else "dropout", 0):
+    if isinstance(node, BatchNorm) or getattr(node, "rate" if isinstance(node, Dropout) else "dropout", False):
         return True
     return is_dataclass(node) and any(_is_stochastic(getattr(node, f.name, None)) for f in fields(node))
 

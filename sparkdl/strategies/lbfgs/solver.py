@@ -32,7 +32,7 @@ def compute_full_gradient(worker: ShardWorker, params: Array) -> Part:
             metrics.update(metric_sums, z, y, w, known=(sums.loss, sums.weight))
             total.sums[...] += grad
             totals += sums.loss, sums.weight, sums.rows
-    total.set_figures(*totals.tolist())
+    total.set_figures(totals[0], totals[1], int(totals[2]))
     return Part(total.values, metric_sums)
 
 

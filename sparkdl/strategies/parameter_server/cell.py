@@ -80,13 +80,15 @@ class ServerCell:
 def _restrict_groups(new_group: NewGroup, sizes: Sequence[int], index: int) -> NewGroup:
     """Give cell `index` its own rank numbering inside process groups that all cells create together.
 
-    Every cell must add the same number of service endpoints to its ranks.
+    Every cell must add the same number of service endpoints to its ranks, and endpoints must list their peers.
     """
 
     def join(name: str, endpoints: Sequence[Endpoint]) -> list[Transport]:
         services = endpoints[0].size - sizes[index]
         offset, total = sum(sizes[:index]) + index * services, sum(sizes) + len(sizes) * services
-        shifted = [Endpoint(offset + rank, total, tuple(offset + p for p in peers)) for rank, _, peers in endpoints]
+        shifted = [
+            Endpoint(offset + rank, total, tuple(offset + p for p in peers or ())) for rank, _, peers in endpoints
+        ]
         return [Subgroup(comm, range(offset, offset + endpoints[0].size)) for comm in new_group(name, shifted)]
 
     return join

@@ -19,7 +19,7 @@ PACKAGE = ROOT / "sparkdl"
 FILES = sorted(PACKAGE.rglob("*.py"))
 
 # The sparkdl packages that each package may import, besides itself and SHARED.
-CORE = {"ops", "nn", "optim", "comm", "data", "storage", "train"}
+CORE = {"ops", "nn", "optim", "comm", "data", "storage", "train", "pretrained"}
 RUNTIME = {*CORE, "simulate", "backends", "distributed", "strategies", "samplers", "config"}
 MAY_IMPORT: dict[str, set[str]] = {
     "_compat": set(),
@@ -39,7 +39,8 @@ MAY_IMPORT: dict[str, set[str]] = {
     "ops": set(),
     "nn": {"ops"},
     "optim": set(),
-    "data": {"storage"},
+    "data": {"storage", "pretrained"},
+    "pretrained": {"nn", "ops", "storage"},
     "comm": set(),
     "storage": set(),
     "simulate": {"comm"},
@@ -83,7 +84,7 @@ LIBRARIES = {
     "numpy": set(MAY_IMPORT) - {"errors", "fields", "resources"},
     "typing_extensions": set(MAY_IMPORT),
     "pyarrow": {"tuning", "versions", "storage", "data", "backends", "api", "cli", "ml", "lake", "tracking", "planner"},
-    "safetensors": {"storage"},
+    "safetensors": {"pretrained", "storage"},
     "threadpoolctl": {"compiled"},
     "tqdm": {"train"},
     "numba": {"compiled"},
