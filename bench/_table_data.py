@@ -1,15 +1,21 @@
-"""The five tables of `tables.py`, each with one split for all sides. What they are and where they come from:
+"""The tables of `tables.py`, each with one split for all sides. What they are and where they come from:
 
 adult: income above 50,000 $ a year, from a census (UCI Adult, its own test file). wine: the quality of white wines, 4
 to 8 (UCI Wine Quality). mammography: which of the spots on an image are calcifications, 2 % of them (Woods et al.
 1993). pollution: next hour's PM2.5 in Beijing from the last 24 hours; 2014 is the test (UCI Beijing PM2.5). retail: how
 many of a product a shop sells next week, as log(1 + quantity); the last weeks are the test (UCI Online Retail).
+
+The files tables/NAME.parquet are used without cleaning, and their column `_test` marks a random fifth of the rows.
+bank: term deposits (UCI Bank Marketing). letter: 26 capital letters (UCI Letter Recognition). bike: hourly rentals (UCI
+Bike Sharing). facebook: shares of a post (UCI Facebook Live Sellers in Thailand). telco: customer churn (IBM sample
+data). sms: spam, from one text column (UCI SMS Spam Collection).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -20,6 +26,14 @@ import pyarrow.dataset as ds
 __all__ = ["TABLES", "TARGET", "Split"]
 
 TARGET = "target"
+LABELS = {
+    "bank": "deposit",
+    "letter": "letter",
+    "bike": "cnt",
+    "facebook": "num_shares",
+    "telco": "Churn",
+    "sms": "type",
+}
 ADULT = [
     *("age", "workclass", "fnlwgt", "education", "education_num", "marital_status", "occupation", "relationship"),
     *("race", "sex", "capital_gain", "capital_loss", "hours_per_week", "native_country", TARGET),
@@ -103,6 +117,16 @@ def retail(folder: Path, seed: int) -> Split:
     return Split(table[~is_test], table[is_test].reset_index(drop=True), "values", in_time=True)
 
 
+def read_marked_split(name: str, folder: Path, seed: int) -> Split:
+    """Read a Parquet table whose column `_test` marks the test rows."""
+    rows = pd.read_parquet(folder / f"tables/{name}.parquet").rename(columns={LABELS[name]: TARGET})
+    is_test = rows.pop("_test")
+    if pd.api.types.is_numeric_dtype(rows[TARGET]):
+        return Split(rows[~is_test], rows[is_test], "values")
+    rows[TARGET], classes = pd.factorize(rows[TARGET], sort=True)
+    return Split(rows[~is_test], rows[is_test], "two classes" if len(classes) == 2 else "classes")
+
+
 def _named(rows: pd.DataFrame) -> pd.DataFrame:
     """Columns by names, of which the last is to be predicted."""
     return rows.set_axis([*(f"x{i}" for i in range(rows.shape[1] - 1)), TARGET], axis=1)
@@ -117,3 +141,4 @@ def _parted(rows: pd.DataFrame, seed: int) -> tuple[pd.DataFrame, pd.DataFrame]:
 
 
 TABLES: dict[str, Callable[[Path, int], Split]] = {f.__name__: f for f in (adult, wine, mammography, pollution, retail)}
+TABLES |= {name: partial(read_marked_split, name) for name in LABELS}

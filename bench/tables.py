@@ -1,13 +1,11 @@
-"""The network "tabular" against boosted trees on five real tables, everything with its defaults.
+"""Compare the "tabular" network with gradient-boosted trees on eleven tables, all with default hyperparameters.
 
-python bench/tables.py [--data DIR] [--seeds 5] [--tables adult wine ...] [--sides ours xgboost histogram]
+    python bench/tables.py                                    # scores: three seeds against one of each tree library
+    python bench/tables.py --time --seeds 1 --tables telco    # also CPU time relative to each library
 
-Prints one table of results in Markdown: means over the seeds, with deviations, and seconds of a core. All sides get
-the same rows and one thread. Seeds choose the first weights, the order of the rows and, where the data bring no test
-rows of their own, the split. Needs scikit-learn and xgboost: pip install -e .[bench].
-
-The data are looked for in DIR, by default $SPARKDL_DATA: tabular/*.csv and retail/ (`_table_data.py` says where they
-come from). A table whose files are absent is left out, and the output says so.
+All sides get the same split and one thread. Needs scikit-learn and the libraries named by --sides. Tree scores are
+taken from tables/rivals.json where it has them, except with --time. `_table_data.py` describes the data, which is read
+from $SPARKDL_DATA.
 """
 
 from __future__ import annotations
@@ -18,161 +16,166 @@ for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
     os.environ[_name] = "1"
 
 import argparse
+import importlib
 import json
-import statistics
 import time
+from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-import pandas as pd
-import pyarrow as pa
 from _table_data import TABLES, TARGET, Split
 from report import DATA
 
 import sparkdl
-from sparkdl.api.inference.scoring import Scorer
 
 __all__ = ["main"]
 
-SIDES = {"ours": "sparkdl", "histogram": "histogram boosting", "xgboost": "XGBoost"}
-Figures = dict[str, float]
-Results = dict[str, dict[str, list[Figures]]]  # by table and side, one entry a seed
+SIDES = {
+    "ours": "sparkdl",
+    "lightgbm": "LightGBM",
+    "catboost": "CatBoost",
+    "xgboost": "XGBoost",
+    "histogram": "histogram boosting",
+}
+# Module, class name prefix and arguments of each tree library.
+TREES: dict[str, tuple[str, str, dict[str, Any]]] = {
+    "lightgbm": ("lightgbm", "LGBM", {"n_jobs": 1, "verbose": -1}),
+    "catboost": ("catboost", "CatBoost", {"thread_count": 1, "verbose": 0, "allow_writing_files": False}),
+    "xgboost": ("xgboost", "XGB", {"n_jobs": 1, "enable_categorical": True}),
+    "histogram": ("sklearn.ensemble", "HistGradientBoosting", {"categorical_features": "from_dtype"}),
+}
+METRICS = {"rmse": "RMSE", "auc": "AUC", "accuracy": "accuracy", "log_loss": "log loss"}  # a table's first one decides
+LEVEL_MARGIN, LEVEL_RMSE_RATIO = 0.002, 1.01  # a smaller deficit counts as level
+Scores = dict[str, float]
+Results = dict[str, dict[str, list[Scores]]]  # by table and side, one entry per seed
 
 
-def ours(split: Split, seed: int) -> np.ndarray:
-    """Probabilities (N, K), or values (N,), of the test rows by our network, with nothing said but its name."""
-    features = tuple(name for name in split.train if name != TARGET)
-    # Rows of the same content are different rows here, as they are to the split into training and test.
-    train = split.train.assign(row=np.arange(len(split.train)))
-    spec: dict[str, Any] = {"key": ("row",)}
+def predict_with_network(split: Split, seed: int) -> np.ndarray:
+    """Train the default network, and return probabilities (N, K) or values (N, 1) for the test rows."""
+    train, features = split.train, tuple(name for name in split.train if name != TARGET)
+    spec = sparkdl.DataSpec(features, TARGET, task="regression" if split.kind == "values" else "classification")
     if split.in_time:
-        train["validates"] = train["row"] >= 0.85 * len(train)
-        spec = {"valid_column": "validates"}
-    model = sparkdl.fit(
-        pa.Table.from_pandas(train, preserve_index=False),
-        "tabular",
-        sparkdl.DataSpec(features, TARGET, **spec),
-        loss=sparkdl.nn.MSE() if split.kind == "values" else None,
-        training=sparkdl.Training(seed=seed),
-        workers=1,
-    )
-    scorer = Scorer(model.model, model.params, model.data)
-    (batch,) = pa.Table.from_pandas(split.test, preserve_index=False).combine_chunks().to_batches()
-    scored = scorer.score(batch)
-    if split.kind == "values":
-        return np.asarray(scored.field("prediction"))
-    return np.asarray(scored.field("probability").flatten()).reshape(len(scored), -1)
+        train = train.assign(validates=np.arange(len(train)) >= 0.85 * len(train))
+        spec = replace(spec, valid_column="validates")
+    model = sparkdl.fit(train, "tabular", spec, training={"seed": seed, "dashboard": False}, workers=1)
+    return np.asarray(model.predict(split.test))
 
 
-def histogram(split: Split, seed: int) -> np.ndarray:
-    """The same by scikit-learn's histogram boosting, which takes the strings as categories."""
-    from sklearn.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
-
-    # It takes up to 255 categories a column; the rarest of more go without a value of their own.
-    train, test = _categories(split, most=254)
-    make = HistGradientBoostingRegressor if split.kind == "values" else HistGradientBoostingClassifier
-    trees = make(categorical_features="from_dtype", random_state=seed).fit(train, split.train[TARGET])
-    return np.asarray(trees.predict(test) if split.kind == "values" else trees.predict_proba(test))
-
-
-def xgboost(split: Split, seed: int) -> np.ndarray:
-    """The same by XGBoost."""
-    from xgboost import XGBClassifier, XGBRegressor
-
-    train, test = _categories(split)
-    make = XGBRegressor if split.kind == "values" else XGBClassifier
-    trees = make(enable_categorical=True, random_state=seed, n_jobs=1).fit(train, split.train[TARGET])
-    return np.asarray(trees.predict(test) if split.kind == "values" else trees.predict_proba(test))
-
-
-def _categories(split: Split, most: int | None = None) -> tuple[pd.DataFrame, pd.DataFrame]:
-    """Features whose strings are categories of the training rows, at most the `most` frequent ones."""
+def predict_with_trees(side: str, split: Split) -> np.ndarray:
+    """Train a tree library with strings as categories, and return its predictions for the test rows."""
+    module, prefix, arguments = TREES[side]
     train, test = split.train.drop(columns=TARGET), split.test.drop(columns=TARGET)
-    for name in train.select_dtypes(exclude="number"):
-        kind = pd.CategoricalDtype(train[name].value_counts().index[:most])
-        train[name], test[name] = train[name].astype(kind), test[name].astype(kind)
-    return train, test
+    strings = list(train.select_dtypes(exclude="number"))
+    for name in strings:
+        values = train[name].value_counts().index[: 254 if side == "histogram" else None]
+        for rows in (train, test):
+            column = rows[name]
+            rows[name] = (
+                column.fillna("") if side == "catboost" else column.astype("category").cat.set_categories(values)
+            )
+    if side == "catboost":
+        arguments = arguments | {"cat_features": strings}
+    regression = split.kind == "values"
+    estimator = getattr(importlib.import_module(module), prefix + ("Regressor" if regression else "Classifier"))
+    trees = estimator(random_state=0, **arguments).fit(train, split.train[TARGET])
+    return np.asarray(trees.predict(test) if regression else trees.predict_proba(test))
 
 
-def figures(split: Split, predicted: np.ndarray) -> Figures:
-    """What counts for this kind of table."""
+def score(split: Split, predicted: np.ndarray) -> Scores:
+    """Compute the test metrics that apply to the table."""
     from sklearn import metrics
 
     y = split.test[TARGET].to_numpy()
     if split.kind == "values":
-        return {"RMSE": float(np.sqrt(np.mean((y - predicted) ** 2)))}
-    accuracy = float(np.mean(predicted.argmax(axis=1) == y))
-    if split.kind == "classes":
-        return {"accuracy": accuracy}
-    yes = predicted[:, 1]
-    return {
-        "AUC": metrics.roc_auc_score(y, yes),
-        "average precision": metrics.average_precision_score(y, yes),
-        "accuracy": accuracy,
-    }
+        return {"rmse": float(np.sqrt(np.mean((y - predicted.ravel()) ** 2)))}
+    log_loss = -np.log(predicted[np.arange(len(y)), y].clip(1e-15)).mean()
+    scores = {"accuracy": float(np.mean(predicted.argmax(axis=1) == y)), "log_loss": float(log_loss)}
+    return scores if split.kind == "classes" else scores | {"auc": metrics.roc_auc_score(y, predicted[:, 1])}
 
 
-def measured(side: str, split: Split, seed: int) -> Figures:
-    """The figures of one training, and its seconds of processor time, which a busy machine does not change."""
+def measure(side: str, split: Split, seed: int, timed: bool) -> Scores:
+    """Train and score one side. If `timed`, first load its code, so that the CPU time excludes that."""
+    if timed and side != "ours":
+        importlib.import_module(TREES[side][0])
+    elif timed and not seed:
+        predict_with_network(replace(split, train=split.train.sample(300, random_state=0)), seed)
     started = time.process_time()
-    predicted = {"ours": ours, "histogram": histogram, "xgboost": xgboost}[side](split, seed)
-    return {**figures(split, predicted), "seconds": time.process_time() - started}
+    predicted = predict_with_network(split, seed) if side == "ours" else predict_with_trees(side, split)
+    return {"cpu_s": time.process_time() - started, **score(split, predicted)}
 
 
-def table(results: Results) -> str:
-    """Markdown: a row for each figure of each table, the best of the sides in bold."""
-    sides = [side for side in SIDES if all(side in runs for runs in results.values())]
-    lines = ["| | | " + " | ".join(SIDES[side] for side in sides) + " |", "|---" * (2 + len(sides)) + "|"]
+def format_scores(results: Results, sides: list[str]) -> Iterator[str]:
+    """Yield a Markdown table with a row for each metric of each table, and the best score in bold."""
+    yield "| Table | Metric | " + " | ".join(SIDES[side] for side in sides) + " |"
+    yield "|---" * (2 + len(sides)) + "|"
     for name, runs in results.items():
-        for i, figure in enumerate(runs[sides[0]][0]):
-            values = {side: [run[figure] for run in runs[side]] for side in sides}
-            means = {side: statistics.mean(values[side]) for side in sides}
-            best = (min if figure in ("RMSE", "seconds") else max)(means.values())
-            cells = (_cell(values[side], figure, means[side] == best) for side in sides)
-            lines.append(f"| {'' if i else name} | {figure} | " + " | ".join(cells) + " |")
-    return "\n".join(lines)
+        for i, metric in enumerate(metric for metric in METRICS if metric in runs[sides[0]][0]):
+            means = [_mean(runs[side], metric) for side in sides]
+            best, cells = (min if metric in ("rmse", "log_loss") else max)(means), []
+            for side, mean in zip(sides, means, strict=True):
+                digits, values = 2 if mean >= 10 else 4, [run[metric] for run in runs[side]]
+                text = f"{mean:.{digits}f}" + (f" ± {np.std(values):.{digits}f}" if len(values) > 1 else "")
+                cells.append(f"**{text}**" if mean == best else text)
+            yield f"| {'' if i else name} | {METRICS[metric]} | " + " | ".join(cells) + " |"
 
 
-def _cell(values: list[float], figure: str, best: bool) -> str:
-    mean = statistics.mean(values)
-    if figure == "seconds":
-        return f"{mean:.0f}" if mean >= 10 else f"{mean:.1f}"
-    digits = 2 if mean >= 10 else 4
-    text = f"{mean:.{digits}f} ± {statistics.pstdev(values):.{digits}f}"
-    return f"**{text}**" if best else text
+def compare(results: Results, rival: str, timed: bool) -> Iterator[str]:
+    """Yield the number of tables on which the network is at least level with `rival`, and the CPU time ratios."""
+    behind = [name for name, runs in results.items() if not _is_level(runs["ours"], runs[rival])]
+    level = f"{len(results) - len(behind)} of {len(results)}"
+    yield f"At least level with {SIDES[rival]} on {level} tables; behind on {', '.join(behind) or 'none'}."
+    if timed:
+        ours, theirs = ([_mean(runs[side], "cpu_s") for runs in results.values()] for side in ("ours", rival))
+        ratios = ", ".join(f"{name} {a / b:.2f}" for name, a, b in zip(results, ours, theirs, strict=True))
+        yield f"CPU time relative to {SIDES[rival]}: {sum(ours) / sum(theirs):.2f} in total; {ratios}."
+
+
+def _is_level(ours: list[Scores], theirs: list[Scores]) -> bool:
+    metric = next(metric for metric in METRICS if metric in ours[0])
+    a, b = _mean(ours, metric), _mean(theirs, metric)
+    return a <= LEVEL_RMSE_RATIO * b if metric == "rmse" else a >= b - LEVEL_MARGIN
+
+
+def _mean(runs: list[Scores], metric: str) -> float:
+    return float(np.mean([run[metric] for run in runs]))
+
+
+def _read_json(path: Path | None) -> Any:
+    return json.loads(path.read_text()) if path is not None and path.exists() else {}
 
 
 def main() -> None:
-    """Train, test and print."""
+    """Run the benchmark and print its results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--data", type=Path, default=DATA, help="folder with tabular/ and retail/")
-    parser.add_argument("--seeds", type=int, default=5, help="trainings of each side on each table")
+    parser.add_argument("--data", type=Path, default=DATA, help="folder with tabular/, tables/ and retail/")
+    parser.add_argument("--seeds", type=int, default=3, help="number of networks to train on each table")
     parser.add_argument("--tables", nargs="+", choices=TABLES, default=list(TABLES))
-    parser.add_argument("--sides", nargs="+", choices=SIDES, default=list(SIDES))
-    parser.add_argument(
-        "--json", type=Path, metavar="FILE", help="keep each training's figures there, and go on from them"
-    )
+    parser.add_argument("--sides", nargs="+", choices=SIDES, default=["ours", "lightgbm", "catboost"])
+    parser.add_argument("--time", action="store_true", help="train every side here and print CPU time ratios")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="save the scores in FILE, and resume from it")
     args = parser.parse_args()
-    results: Results = json.loads(args.json.read_text()) if args.json and args.json.exists() else {}
-    for seed in range(args.seeds):
-        for name in args.tables:
-            try:
-                split = TABLES[name](args.data, seed)
-            except FileNotFoundError as e:
-                print(f"{name} is left out: {e}", flush=True)
-                continue
-            for side in args.sides:
-                runs = results.setdefault(name, {}).setdefault(side, [])
-                if len(runs) > seed:
-                    continue
-                runs.append(measured(side, split, seed))
-                shown = ", ".join(f"{key} {value:.4f}" for key, value in runs[-1].items())
-                print(f"{name}, {SIDES[side]}, seed {seed}: {shown}", flush=True)
+    results: Results = _read_json(args.json)
+    recorded = {} if args.time else _read_json(args.data / "tables/rivals.json")
+    for name in args.tables:
+        try:
+            split = TABLES[name](args.data, 0)
+        except FileNotFoundError as e:
+            print(f"skipping {name}: {e}", flush=True)
+            continue
+        for side in args.sides:
+            runs = results.setdefault(name, {}).setdefault(side, [])
+            for seed in range(len(runs), args.seeds if side == "ours" else 1):
+                runs.append(recorded.get(name, {}).get(side) or measure(side, split, seed, args.time))
+                scores = ", ".join(f"{key} {value:.4f}" for key, value in runs[-1].items())
+                print(f"{name}, {SIDES[side]}, seed {seed}: {scores}", flush=True)
                 if args.json is not None:
                     args.json.write_text(json.dumps(results, indent=1))
-    if results:
-        print("\n" + table({name: results[name] for name in args.tables if name in results}))
+    if results := {name: results[name] for name in args.tables if name in results}:
+        print("", *format_scores(results, args.sides), "", sep="\n")
+        for rival in (side for side in args.sides if side != "ours" and "ours" in args.sides):
+            print(*compare(results, rival, args.time), sep="\n")
 
 
 if __name__ == "__main__":

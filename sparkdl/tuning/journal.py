@@ -23,7 +23,7 @@ from sparkdl.storage.folders import publish_folder
 from sparkdl.storage.records import read_sealed, sealed
 from sparkdl.tuning.trial_job import StateFiles
 
-__all__ = ["Journal", "TrialRecord", "rank_records"]
+__all__ = ["Journal", "TrialRecord", "rank_records", "read_search_settings"]
 
 FORMAT_VERSION = 1
 SEARCH, STATES, BEST = "search.json", "states", "best"
@@ -66,6 +66,14 @@ class TrialRecord:
         """Rebuild a record from the output of `to_json`."""
         number, values, share, source = (data["trial"][name] for name in Trial._fields)
         return cls(**{**data, "trial": Trial(number, values, share, source and (source[0], source[1]))})
+
+
+def read_search_settings(files: Files, folder: str) -> dict[str, Any]:
+    """Return the settings of the search in `folder`, or {} if there is none. `Journal` reports damaged files."""
+    try:
+        return dict(read_sealed(files, posixpath.join(folder, SEARCH))["about"])
+    except (OSError, KeyError, TypeError, ValueError):
+        return {}
 
 
 class Journal:

@@ -21,6 +21,7 @@ from sparkdl.api.sources import Master, as_table, backend_of
 from sparkdl.api.training.presets import TabularRecipe
 from sparkdl.api.training.resume import find_start
 from sparkdl.api.training.settings import Build
+from sparkdl.api.training.targets import resolve_targets
 from sparkdl.backends import Backend, ProcessBackend
 from sparkdl.backends.spark.base import AnySparkBackend
 from sparkdl.compiled.blas import multiplying_alone
@@ -40,7 +41,7 @@ from sparkdl.train.callbacks.monitor import MonitorMode
 from sparkdl.train.callbacks.progress import Lines, is_watched
 from sparkdl.train.checkpoint.warm_start import WEIGHTS
 from sparkdl.tuning.ensembles import ensemble, have_same_encoding
-from sparkdl.tuning.journal import Journal, TrialRecord
+from sparkdl.tuning.journal import Journal, TrialRecord, read_search_settings
 from sparkdl.tuning.results import Search, trial_line
 from sparkdl.tuning.scheduler import TrialScheduler
 from sparkdl.tuning.settings import TrialSettings
@@ -208,6 +209,8 @@ def run_search(
     if not tune.space.distributions and not isinstance(tune.sampler, Evolution):
         raise ConfigError("The search space is empty. Add at least one key, such as optimizer.lr, with values to try.")
     settings.check(tune.space)
+    spec, loss = resolve_targets(data, settings.data, settings.loss)
+    settings = replace(settings, data=spec, loss=loss)
     if settings.recipe is not None:
         settings = replace(settings, data=as_table(data, settings.data))
     backend = backend_of(data, tune.workers, master)
@@ -216,7 +219,19 @@ def run_search(
         files = backend.files(tune.folder) if tune.folder else LocalFiles()
         folder = tune.folder or stack.enter_context(tempfile.TemporaryDirectory(prefix="sparkdl-search-"))
         stack.enter_context(Lock(files, posixpath.join(folder, ".lock"), f"tune.folder {folder}"))
-        shard_cache = stack.enter_context(ShardCache(data, valid, classes, start, tune.workers, master))
+        detect = settings.fit_settings().detects_text and not {"model", "model.name"} & {*tune.space.distributions}
+        settings = _keep_defaults_version(settings, start.known, read_search_settings(files, folder))
+        shard_cache = stack.enter_context(
+            ShardCache(
+                data,
+                valid,
+                classes,
+                start,
+                tune.workers,
+                master,
+                detect_text=detect and settings.data.defaults_version > 1,
+            )
+        )
         trials = Trials(settings, tune, shard_cache, start, backend.slots(), tuple(freeze))
         info = _prepare_data(trials)
         journal = Journal(files, folder, _describe_search(trials, info))
@@ -240,6 +255,13 @@ def run_search(
     if result is None:
         raise KeyboardInterrupt
     return result
+
+
+def _keep_defaults_version(settings: TrialSettings, known: DataInfo | None, stored: Mapping[str, Any]) -> TrialSettings:
+    """Use the defaults of the search being resumed, whose settings are `stored`, or of the model being fine-tuned."""
+    spec = settings.data if known is None else known.spec
+    version = stored.get("data.defaults_version", 1) if stored else spec.defaults_version
+    return replace(settings, data=replace(settings.data, defaults_version=version))
 
 
 def _print_progress(lines: Lines, record: TrialRecord) -> None:

@@ -62,9 +62,10 @@ class Trials:
         recipe = self.settings.recipe
         if self.tune.monitor is not None:
             return self.tune.monitor
-        if recipe is not None:
-            return recipe.monitor(self.settings.loss)
-        if any(key.partition(".")[0] == "loss" for key in self.tune.space.distributions):
+        varies_loss = any(key.partition(".")[0] == "loss" for key in self.tune.space.distributions)
+        if recipe is not None:  # the metrics of version 1 do not depend on the loss, so they compare different ones
+            return recipe.monitor(self.settings.loss, version=1 if varies_loss else self.settings.data.defaults_version)
+        if varies_loss:
             raise ConfigError("Different losses are not comparable: set tune.monitor to a metric such as val_accuracy.")
         return "val_loss"
 

@@ -8,46 +8,22 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from sparkdl._typing import Shape
+from sparkdl.api.training.tabular_rules import MANY_COLUMNS, Hyperparameters, select_hyperparameters
 from sparkdl.config import ModelConfig
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec, Number
 from sparkdl.data.info import TargetScale
 from sparkdl.fields import DefaultFloat, DefaultInt
-from sparkdl.nn import Layer, Loss, MemberMean, SoftmaxCrossEntropy
+from sparkdl.nn import MSE, Layer, Loss, MemberMean, SoftmaxCrossEntropy, plain_loss
 from sparkdl.nn.zoo import tabular
 from sparkdl.optim import Adam, AdamW, ConstantRate, Cosine, Optimizer, Schedule, WarmUp
 from sparkdl.train import Callback, EarlyStopping, Metric, Training, default_metrics
-from sparkdl.train.metrics import LogLoss, MeanSquaredError
+from sparkdl.train.metrics import LogLoss, MeanSquaredError, loss_metric
 
 __all__ = ["RECIPES", "Choices", "TabularRecipe", "find_legacy_target_scale", "inherit_defaults", "recipe_for"]
 
-FEW_ROWS = 10_000
-MANY_COLUMNS = 64
 CATEGORY_DEFAULTS = {"min_category_count": DefaultInt(10), "category_dropout": DefaultFloat(10.0)}
-MIN_EPOCHS, MAX_EPOCHS = 3, 25
-
-
-class _Hyperparameters(NamedTuple):
-    """Hyperparameters for one type of data set. `updates` is the step budget from which the epochs are derived."""
-
-    members: int
-    hidden: int
-    batch_size: int
-    lr: float
-    updates: int
-
-
-# Ensembles help on small data sets and in regression. For large classification data sets, a single member with larger
-# minibatches comes within 0.002 of the ensemble's AUC in a third of the time.
-SMALL_DATA = _Hyperparameters(members=8, hidden=256, batch_size=128, lr=5e-3, updates=900)
-LARGE_CLASSIFICATION = _Hyperparameters(members=1, hidden=128, batch_size=512, lr=8e-3, updates=450)
-LARGE_REGRESSION = _Hyperparameters(members=4, hidden=128, batch_size=256, lr=2e-3, updates=900)
-
-
-def _select_hyperparameters(info: DataInfo) -> _Hyperparameters:
-    if info.train_rows + info.valid_rows < FEW_ROWS:
-        return SMALL_DATA
-    return LARGE_REGRESSION if info.labels is None else LARGE_CLASSIFICATION
+MIN_LAST_BATCH = 0.25  # an epoch skips its last minibatch if that is a smaller share of the batch size
 
 
 class Choices(NamedTuple):
@@ -72,7 +48,7 @@ class Choices(NamedTuple):
 class TabularRecipe:
     """Preset for the `tabular` network: data-dependent sizes, AdamW, warm-up, cosine decay, early stopping.
 
-    The values were tuned on six data sets of 5,000 to 81,000 rows.
+    The values were tuned on data sets of 5,000 to 130,000 rows.
 
     Args:
         args: Arguments of `nn.zoo.tabular` that override the preset's.
@@ -82,7 +58,9 @@ class TabularRecipe:
 
     def spec(self, spec: DataSpec, held_out: bool) -> DataSpec:
         """Default to quantile bins for numeric features and, without other validation data, a 15 % holdout."""
-        bins = Number(scale="bins", bins=128 if len(spec.features) > MANY_COLUMNS else 256)
+        current = spec.defaults_version > 1
+        spec = _fill_defaults(spec, CATEGORY_DEFAULTS) if current else spec
+        bins = Number(scale="bins", bins=128 if len(spec.features) > MANY_COLUMNS else 256, adaptive=current)
         explicit = held_out or spec.valid_column is not None or not isinstance(spec.valid_fraction, DefaultFloat)
         return replace(spec, numbers=spec.numbers or bins, valid_fraction=spec.valid_fraction if explicit else 0.15)
 
@@ -93,56 +71,63 @@ class TabularRecipe:
 
     def arguments(self, info: DataInfo) -> dict[str, Any]:
         """Choose the arguments of `nn.zoo.tabular` for a data set."""
-        preset, many = _select_hyperparameters(info), len(info.spec.features) > MANY_COLUMNS
-        sizes: dict[str, Any] = {"members": preset.members, "hidden": preset.hidden}
-        sizes |= {"dim": 8 if many else 16, "dropout": 0.0 if info.labels is None else 0.1}
-        return {**sizes, **self.args}
+        preset = select_hyperparameters(info)
+        return {**{name: getattr(preset, name) for name in ("members", "hidden", "dim", "dropout")}, **self.args}
 
     def complete(self, info: DataInfo, chosen: Choices) -> Choices:
         """Fill in the preset's values for every component that the user did not specify."""
-        preset = _select_hyperparameters(info)
-        training = self._complete_training(chosen.training, info.train_rows, preset)
-        many_classes = info.labels is not None and len(info.labels.classes) > 2
-        loss = chosen.loss or SoftmaxCrossEntropy(label_smoothing=0.1 if many_classes else 0.0)
-        rates = {"table_embedding_*/numbers/*": 10.0}
-        optimizer = AdamW(preset.lr, weight_decay=0.01, exclude=("members_*",), rates=rates)
+        preset = select_hyperparameters(info)
+        training = _complete_training(chosen.training, info, preset)
+        loss = chosen.loss or SoftmaxCrossEntropy(label_smoothing=preset.label_smoothing)
+        optimizer = AdamW(
+            preset.lr, beta2=preset.beta2, weight_decay=preset.weight_decay, exclude=("members_*",), rates=preset.rates
+        )
+        patience = max(8, round(preset.patience_share * training.epochs))
+        stopping = EarlyStopping(self.monitor(loss, version=info.spec.defaults_version), patience=patience)
         keep_callbacks = not info.valid_rows or any(isinstance(c, EarlyStopping) for c in chosen.callbacks)
         return Choices(
             MemberMean(loss),
             chosen.optimizer or optimizer,
             chosen.schedule or WarmUp(epochs=0.05 * training.epochs, then=Cosine()),
             training,
-            chosen.callbacks
-            if keep_callbacks
-            else (*chosen.callbacks, EarlyStopping(_choose_monitor(loss), patience=8)),
+            chosen.callbacks if keep_callbacks else (*chosen.callbacks, stopping),
         )
 
-    def monitor(self, loss: Loss | None) -> str:
-        """Return the name of the validation metric that selects the best epoch or trial."""
-        return _choose_monitor(loss or SoftmaxCrossEntropy())
+    def monitor(self, loss: Loss | None, *, version: int = 2) -> str:
+        """Return the name of the validation metric that selects the best epoch or trial.
 
-    def _complete_training(self, given: Training, train_rows: int, preset: _Hyperparameters) -> Training:
-        rows = preset.batch_size if isinstance(given.batch_size, DefaultInt) else given.batch_size
-        epochs = min(max(round(preset.updates * rows / train_rows), MIN_EPOCHS), MAX_EPOCHS)
-        return replace(given, batch_size=rows, epochs=epochs if isinstance(given.epochs, DefaultInt) else given.epochs)
+        It is the loss of the ensemble's mean prediction where a metric computes that. The validation loss averages over
+        members and rises as soon as individual members overfit, so it serves only for other losses and class weights.
+        """
+        metric = _find_loss_metric(loss or SoftmaxCrossEntropy(), version)
+        return (
+            "val_loss" if metric is None or getattr(loss, "class_weights", None) is not None else f"val_{metric.name}"
+        )
 
     def metrics(self, given: Sequence[Metric], chosen: Loss | None, *, version: int = 2) -> Sequence[Metric]:
         """Return the requested or default metrics, plus the one that early stopping monitors."""
         loss = chosen or SoftmaxCrossEntropy()
-        monitored: Metric = LogLoss() if loss.target == "classes" else MeanSquaredError()
+        monitored = _find_loss_metric(plain_loss(loss), version)
         metrics = tuple(given) or default_metrics(loss)
-        return metrics if monitored in metrics else (*metrics, monitored)
+        return metrics if monitored is None or monitored in metrics else (*metrics, monitored)
 
 
-def _choose_monitor(loss: Loss) -> str:
-    """Choose the early stopping metric, which scores the ensemble's mean prediction.
+def _find_loss_metric(loss: Loss, version: int) -> Metric | None:
+    """Return the metric that evaluates `loss` on predictions, or None. Version 1 falls back to log loss or MSE."""
+    metric = loss_metric(loss)
+    if type(loss) in (SoftmaxCrossEntropy, MSE) or (version == 1 and metric in (None, LogLoss())):
+        return LogLoss() if loss.target == "classes" else MeanSquaredError()
+    return metric
 
-    The validation loss averages over members and rises too early, as soon as individual members overfit. It is used
-    only with class weights, which the other metrics ignore.
-    """
-    if getattr(loss, "class_weights", None) is not None:
-        return "val_loss"
-    return "val_log_loss" if loss.target == "classes" else "val_mse"
+
+def _complete_training(given: Training, info: DataInfo, preset: Hyperparameters) -> Training:
+    """Choose the batch size and the epochs, and skip a last minibatch whose gradient would be mostly noise."""
+    rows = preset.batch_size if isinstance(given.batch_size, DefaultInt) else given.batch_size
+    epochs = min(max(round(preset.updates * rows / info.train_rows), preset.min_epochs), preset.max_epochs)
+    full_steps, rest = divmod(info.train_rows, rows * given.accumulate)
+    if info.spec.defaults_version > 1 and full_steps and 0 < rest < MIN_LAST_BATCH * rows:
+        given = replace(given, steps_per_epoch=given.steps_per_epoch or full_steps)
+    return replace(given, batch_size=rows, epochs=epochs if isinstance(given.epochs, DefaultInt) else given.epochs)
 
 
 def _fill_defaults(spec: DataSpec, values: Mapping[str, Any]) -> DataSpec:
@@ -169,7 +154,8 @@ def _infer_sizes(net: Settings) -> dict[str, Any]:
     """Recover the size arguments of `tabular` from a network's flattened settings."""
     kinds = _locate_layers(net)
     sources = {"members": ("members", "count"), "dense": ("hidden", "units"), "table_embedding": ("dim", "dim")}
-    return {name: net[f"{kinds[kind]}.{key}"] for kind, (name, key) in sources.items() if kind in kinds}
+    sizes = {name: net[f"{kinds[kind]}.{key}"] for kind, (name, key) in sources.items() if kind in kinds}
+    return sizes | ({"dropout": 0.0} if "members" in kinds and "dropout" not in kinds else {})  # it shifts layer names
 
 
 def _locate_layers(net: Settings) -> dict[str, str]:

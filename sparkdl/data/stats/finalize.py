@@ -18,6 +18,7 @@ from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import Handle
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.dataset import MAX_LABELS, Stats, complaint, describe
+from sparkdl.data.stats.grouped_split import check_grouped_split
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder
 from sparkdl.data.tabular.warnings import doubts
 from sparkdl.errors import DataError
@@ -27,6 +28,7 @@ __all__ = ["conclude"]
 log = logging.getLogger(__name__)
 
 MAX_NUMERIC_CLASSES = 100  # more numeric labels than this suggest a regression target
+MAX_IRREGULAR_CLASSES = 20  # the same for labels that are not the class indices 0, 1, 2, ...
 SKEW_FACTOR = 1.5  # warn if a shard exceeds its expected size by this factor
 SKEW_SIGMAS = 6.0  # and by this many standard deviations
 
@@ -57,6 +59,7 @@ def conclude(
     refused = _check_rows(stats, packing)
     shape, target_shape = next(iter(stats.shapes))
     train, valid = (tuple(piece.rows for piece in pieces) for pieces in zip(*(h[1:3] for h in handles), strict=True))
+    check_grouped_split(spec, stats.split_extent)
     if not sum(train):
         raise DataError(f"all {sum(valid):,} rows are validation rows; none are left to train on. Check the split.")
     if not stats.weighed:
@@ -114,7 +117,7 @@ def _fit_encoder(packing: Packing, stats: Stats, known: Preparation | None) -> T
             "settings of that model, or train from scratch."
         )
     assert stats.table is not None
-    encoder = TableEncoder.fit(columns, stats.table, known)
+    encoder = TableEncoder.fit(columns, stats.table, known, spec=packing.spec)
     for line in encoder.describe():
         log.info("%s", line)
     for message in doubts(columns, stats.table, (*packing.spec.columns, *packing.spec.text)):
@@ -167,7 +170,9 @@ def _fit_labels(stats: Stats, spec: DataSpec, labels: LabelMap | None) -> LabelM
 
 def _check_class_labels(spec: DataSpec, labels: Sequence[Any]) -> None:
     """Warn if numeric class labels look like regression targets, or raise DataError if they are fractional."""
-    if len(labels) <= MAX_NUMERIC_CLASSES or not isinstance(labels[0], int | float):
+    lenient = spec.defaults_version == 1 or set(labels) == set(range(len(labels)))
+    limit = MAX_NUMERIC_CLASSES if lenient else MAX_IRREGULAR_CLASSES
+    if len(labels) <= limit or not isinstance(labels[0], int | float):
         return
     remedy = 'For regression, use a loss such as "mse".'
     if any(isinstance(label, float) and not label.is_integer() for label in labels):

@@ -89,7 +89,7 @@ class NumberFeature(Feature):
         kind, x = cast(Number, column.kind), x[~np.isnan(x)]
         fill = {"median": float(np.median(x)) if len(x) else 0.0, "mean": mean, "zero": 0.0}[kind.missing]
         bins = kind.bins if kind.scale in ("bins", "quantile") else 1
-        if getattr(kind, "adaptive", False) and len(np.unique(x)) > min(bins + 1, len(x) / MIN_ROWS_PER_VALUE):
+        if kind.adaptive and len(np.unique(x)) > min(bins + 1, len(x) / MIN_ROWS_PER_VALUE):
             bins = min(bins, COARSE_BINS)
         ends = (float(x.min()), float(x.max())) if len(x) else (0.0, 0.0)
         knots = knots_of(x, bins)
@@ -100,9 +100,7 @@ class NumberFeature(Feature):
     def part(self) -> Input:
         kind = cast(Number, self.column.kind)
         if kind.scale == "bins":
-            return Input(
-                self.column.name, (2,), bins=len(self.knots) - 1 if getattr(kind, "adaptive", False) else kind.bins
-            )
+            return Input(self.column.name, (2,), bins=len(self.knots) - 1 if kind.adaptive else kind.bins)
         return Input(self.column.name, (1,))
 
     def encode(self, stored: Array) -> Array:

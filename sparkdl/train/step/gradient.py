@@ -22,6 +22,7 @@ from sparkdl.train.config import Task
 from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.sparse.working_set import WorkingSet
 from sparkdl.train.step import allocator
+from sparkdl.train.step.category_dropout import CategoryDropout
 from sparkdl.train.step.mixup import Mixture, draw_mixture
 from sparkdl.train.step.partial_result import Part
 from sparkdl.train.step.threads import Threads, cores
@@ -91,6 +92,7 @@ class ShardWorker:
         self.share = share or Share(reader.handle.part)
         self.rows = PartRows(task, reader.handle.part, self.share.train)
         self._targets: Array | None = None  # cached teacher predictions (rows, ...); NaN until computed
+        self._category_dropout = CategoryDropout(task.info, task.training.seed)
         self.exchange = Exchange()
         self.threads = Threads(cores() if share is None else 1)
         self._next_profile_at = math.inf if self.share.number else time.perf_counter() + PROFILE_DELAY_S
@@ -202,6 +204,8 @@ class ShardWorker:
     def batch(self, index: Array, epoch: int) -> _Batch:
         """Read and augment training rows. Return x, y, w and the mixup or distillation loss, if any."""
         x, y, w = self.reader.train_batch(index, self._build_augmenter(index, epoch))
+        if self.task.teacher is None:  # the teacher's predictions are cached per row
+            self._category_dropout.apply(x, self.rows.offset + index, epoch)
         mixed = self.rows.mixture(index, epoch)
         if mixed is not None:
             return mixed.inputs(x), y, w, partial(mixed.loss, self.task.model.loss)

@@ -1,0 +1,44 @@
+"""Category dropout, which trains the embedding that stands for values not seen in training."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.data import DataInfo, TableEncoder
+from sparkdl.data.shards.hashing import GOLDEN, mix64
+from sparkdl.data.tabular.features import CategoryFeature
+from sparkdl.data.tabular.vocabulary import FIRST, UNSEEN
+
+__all__ = ["CategoryDropout"]
+
+STREAM = 11  # random stream ID in the seed tuple (seed, stream, epoch)
+MIN_RATE, MAX_RATE = 0.01, 0.5
+
+
+class CategoryDropout:
+    """Replaces random category indices of training rows with the index for unseen values.
+
+    A column with an average of n rows per value has the rate a / (a + n), where a is `DataSpec.category_dropout`, as in
+    word dropout (Kiperwasser and Goldberg 2016). The draws depend only on the seed, the epoch and the row's global
+    index, so they are the same for any number of workers.
+    """
+
+    def __init__(self, info: DataInfo, seed: int) -> None:
+        strength, encoder, rates = info.spec.category_dropout, info.preprocess, dict[int, float]()
+        if strength and isinstance(encoder, TableEncoder):
+            for feature, (part, at) in zip(encoder.features, encoder.shape.slices(), strict=True):
+                if isinstance(feature, CategoryFeature) and feature.vocabulary is not None and part.size > FIRST:
+                    rate = strength / (strength + info.train_rows / (part.size - FIRST))
+                    rates |= dict.fromkeys(range(at.start, at.stop), min(max(rate, MIN_RATE), MAX_RATE))
+        self._seed, self._columns = seed, np.array(list(rates), np.intp)
+        self._thresholds = np.array([int(rate * 2**64) for rate in rates.values()], np.uint64)
+
+    def apply(self, x: Array, rows: Array, epoch: int) -> None:
+        """Modify the encoded samples x (N, width) in place. `rows` (N,) holds their global indices."""
+        if not len(self._columns):
+            return
+        keys = np.random.SeedSequence((self._seed, STREAM, epoch)).generate_state(len(self._columns), np.uint64)
+        row, position = np.nonzero(mix64(rows.astype(np.uint64)[:, None] * GOLDEN + keys) < self._thresholds)
+        dropped = row, self._columns[position]
+        x[dropped] = np.minimum(x[dropped], UNSEEN)  # missing values and padding keep index 0
