@@ -8,14 +8,18 @@ import os
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
 from sparkdl._typing import Array, Label
 from sparkdl.api._filesystem import files_at, locate
+from sparkdl.api.inference import embeddings
 from sparkdl.api.inference.inputs import read_features
 from sparkdl.api.inference.scoring import Outputs, Scorer
+from sparkdl.api.inference.single_row import RowEncoder
+from sparkdl.api.inspection.attributions import PERMUTATIONS, Attributions, Explainer
 from sparkdl.api.sources import is_spark_frame
 from sparkdl.data import DataInfo, Preprocess, TableEncoder
 from sparkdl.data.tabular.columns import record_type
@@ -36,6 +40,7 @@ if TYPE_CHECKING:
     from sparkdl.api.inspection.calibration import Calibration
     from sparkdl.api.inspection.importance import Importance
     from sparkdl.api.inspection.report import ModelReport
+    from sparkdl.pretrained import Encoder
 
 __all__ = ["TrainedModel", "described", "load"]
 
@@ -85,7 +90,8 @@ class TrainedModel:
         Args:
             x: Rows with the feature columns: a pandas DataFrame, a pyarrow Table, a file or folder path, a dict of
                 columns, or a list of dicts. Models trained on numeric arrays also take an array of shape
-                (N, *sample_shape), or (N, D) with flattened samples.
+                (N, *sample_shape), or (N, D) with flattened samples. A dict of single values is one row, and has the
+                lowest latency.
 
         Returns:
             An array with one row per input row. Probabilities are in the order of `classes`. Skipped rows are NaN.
@@ -93,8 +99,10 @@ class TrainedModel:
         Raises:
             DataError: If a column is missing, a type or shape is wrong, or a row is invalid (see `tolerant`).
         """
-        rows = read_features(x, self.data)
-        return self._scorer.predict_array(rows) if isinstance(rows, np.ndarray) else self._scorer.predict(rows)
+        row = x[0] if isinstance(x, list) and len(x) == 1 else x
+        if isinstance(row, Mapping) and (encoded := self._row_encoder.encode(row)) is not None:
+            return self._scorer.predict_encoded(encoded)
+        return self._scorer.map_rows(self._scorer.predict_encoded, read_features(x, self.data))
 
     def predict_labels(self, x: Features) -> Array:
         """Predict the most likely class of each row.
@@ -103,14 +111,62 @@ class TrainedModel:
             x: Input rows in any form that `predict` accepts.
 
         Returns:
-            Labels of shape (N,), with the type they had in training. Skipped rows are None.
+            Labels of shape (N,), with the type they had in training. Skipped rows are None. For tags or several
+            label columns, each entry lists the `targets` with a probability above 0.5.
 
         Raises:
-            DataError: If the model is not a single-label classifier, or the input is invalid.
+            DataError: If the model is not a classifier, or the input is invalid.
         """
+        if self._scorer.probabilistic and self.targets:
+            return self._scorer.decode_tags(self.predict(x))
         if not self._scorer.classes:
             raise DataError("predict_labels requires a classifier; this model predicts values. Call predict instead.")
         return self._scorer.decode_labels(self.predict(x))
+
+    def predict_top_k(self, x: Features, k: int = 5) -> tuple[Array, Array]:
+        """Predict the k most probable classes or tags of each row, best first.
+
+        Args:
+            x: Input rows in any form that `predict` accepts.
+            k: Number of labels per row. A model with fewer labels returns all of them.
+
+        Returns:
+            Labels and their probabilities, each of shape (N, k). Skipped rows are None and NaN.
+
+        Raises:
+            ConfigError: If the model is not a classifier, or k is below 1.
+            DataError: If the input is invalid.
+        """
+        return self._scorer.select_top_k(self.predict(x), k)
+
+    def explain(
+        self,
+        x: Features,
+        *,
+        baseline: Mapping[str, Any] | None = None,
+        target: Label | None = None,
+        permutations: int = PERMUTATIONS,
+    ) -> Attributions:
+        """Attribute each row's prediction to its features, using sampled Shapley values.
+
+        Args:
+            x: Input rows in any form that `predict` accepts.
+            baseline: Feature values of the row to compare with. Omitted features take a typical training value, such
+                as the median or the most frequent category.
+            target: The entry of `classes` or `targets` to explain. Defaults to the second of two classes, and otherwise
+                to each row's most probable label. Required for regression with several outputs.
+            permutations: Number of feature orders to average. Each costs one prediction per feature and row.
+
+        Returns:
+            Attributions that sum to the row's prediction minus the baseline's prediction.
+
+        Raises:
+            ConfigError: If an argument is invalid or the samples are multidimensional, such as images.
+            DataError: If the input is invalid.
+        """
+        explainer = Explainer.create(self._scorer, baseline, target, permutations)
+        result = self._scorer.map_rows(partial(explainer.explain, self._scorer), read_features(x, self.data))
+        return Attributions(tuple(explainer.features), result[:, :-1], result[:, -1])
 
     def __repr__(self) -> str:
         last = {k: v for k, v in (self.history[-1] if len(self.history) else {}).items() if isinstance(v, float)}
@@ -123,6 +179,11 @@ class TrainedModel:
         """Class labels in the order of the predicted probabilities. Empty for regression and sigmoid outputs."""
         return () if self.data.labels is None else self.data.labels.classes
 
+    @property
+    def targets(self) -> tuple[Label, ...]:
+        """The quantile levels, tags or label columns, in prediction order. Empty for other models."""
+        return self._scorer.targets
+
     def transform(
         self,
         df: DataFrame,
@@ -132,6 +193,11 @@ class TrainedModel:
         *,
         unseen: str = "",
         output_types: Literal["ml", "plain"] = "ml",
+        top_k: int = 0,
+        attributions: str = "",
+        baseline: Mapping[str, Any] | None = None,
+        target: Label | None = None,
+        permutations: int = PERMUTATIONS,
     ) -> DataFrame:
         """Add prediction columns to a Spark DataFrame. An output with an empty name is omitted.
 
@@ -143,6 +209,12 @@ class TrainedModel:
             unseen: Name of a column that lists each row's features with a category outside the training vocabulary.
             output_types: "ml" gives doubles and vectors, as Spark ML's evaluators require. "plain" gives labels in
                 their training type and `array<double>`.
+            top_k: Add the columns `top_labels` and `top_probabilities` with this many entries, best first.
+            attributions: Name of a column that maps each feature to its attribution. The baseline's prediction goes
+                into a second column, `<attributions>_baseline`.
+            baseline: The row that attributions compare with. See `explain`.
+            target: The class or target that attributions explain. See `explain`.
+            permutations: Number of feature orders that attributions average. See `explain`.
 
         Returns:
             `df` with the new columns, which are null for skipped rows (see `tolerant`).
@@ -160,7 +232,41 @@ class TrainedModel:
         from sparkdl.api.inference.spark import transform
 
         outputs = Outputs(prediction, probability, raw, unseen=unseen, plain_types=output_types == "plain")
+        explainer = Explainer.create(self._scorer, baseline, target, permutations) if attributions else None
+        outputs = replace(outputs, top_k=top_k, attributions=attributions, explainer=explainer)
         return transform(df, replace(self._scorer, outputs=outputs))
+
+    def embed(
+        self, data: DataFrame | Features, column: str = "embedding", *, output_types: Literal["ml", "plain"] = "ml"
+    ) -> DataFrame | Array:
+        """Compute each row's embedding, which is the flattened input of the network's final dense layer.
+
+        Args:
+            data: A Spark DataFrame, or local rows in any form that `predict` accepts.
+            column: Name of the new column of a Spark DataFrame.
+            output_types: "ml" gives a vector column and "plain" gives `array<double>`.
+
+        Returns:
+            The Spark DataFrame with the new column, or an array (N, D) for local rows.
+
+        Raises:
+            DataError: If a feature is missing or invalid, or `column` already exists.
+        """
+        return embeddings.embed(self._scorer, data, column, output_types)
+
+    def get_encoder(self, column: str | None = None) -> Encoder:
+        """Return a column's pretrained encoder with its fine-tuned weights, to `encode` with or to `export`.
+
+        Args:
+            column: Name of the column. It is optional if only one column has an encoder.
+
+        Returns:
+            The encoder. LoRA adapters are merged into its weights.
+
+        Raises:
+            ConfigError: If the column has no pretrained encoder.
+        """
+        return embeddings.get_encoder(self._scorer, column)
 
     def predict_udf(self, *outputs: str) -> Callable[..., Column]:
         """Create a UDF for SQL and DataFrame expressions in the active Spark session.
@@ -234,7 +340,8 @@ class TrainedModel:
 
         Returns:
             Values by metric name. Rows whose label is not in `classes` have no defined loss: they are excluded with a
-            warning and counted under "unseen_label_rows".
+            warning and counted under "unseen_label_rows". With several `targets`, each also gets its own values, under
+            "metric/target".
 
         Raises:
             DataError: If the data is invalid or none of its labels is in `classes`.
@@ -260,7 +367,7 @@ class TrainedModel:
         Args:
             data: Labelled rows, as for `evaluate`.
             metric: A metric, its name such as "mae", or a dict with "name" and its arguments. Defaults to log loss for
-                classification and mean squared error for regression.
+                classification and mean squared error for regression, or to a quantile, Poisson or Tweedie loss.
             repeats: Number of shuffles per column.
             rows: Approximate number of rows to sample.
             seed: Seed for the shuffles.
@@ -357,7 +464,11 @@ class TrainedModel:
         files_at(path).write_bytes(path, proto.SerializeToString())
         files_at(path).write_bytes(f"{path}.json", json.dumps(sidecar, indent=1).encode())
 
-    @property
+    @cached_property
+    def _row_encoder(self) -> RowEncoder:
+        return RowEncoder(self.data)
+
+    @cached_property
     def _scorer(self) -> Scorer:
         return Scorer(self.model, self.params, self.data)
 

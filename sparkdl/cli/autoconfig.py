@@ -50,12 +50,14 @@ class InferredConfig:
         features: Column type of each feature, as in [data.columns]. The kind "array" marks a single array feature.
         skipped: Reason for leaving out each remaining column.
         regression: Whether the label is a regression target.
+        multilabel: Whether the label is a list of tags or several 0/1 columns.
     """
 
     data: DataConfig
     features: dict[str, dict[str, Any]]
     skipped: dict[str, str]
     regression: bool
+    multilabel: bool = False
 
     def to_toml(self) -> str:
         """Render the configuration as commented TOML, with credentials masked."""
@@ -72,7 +74,9 @@ class InferredConfig:
 def add_data_options(parser: argparse.ArgumentParser, *, required: bool) -> None:
     """Add the options that describe a training set. `required` applies to `--data` and `--label`."""
     parser.add_argument("--data", required=required, metavar="PATH", help="training data file or folder")
-    parser.add_argument("--label", required=required, metavar="COLUMN", help="column to predict")
+    parser.add_argument(
+        "--label", required=required, action="append", metavar="COLUMN", help="column to predict; may be repeated"
+    )
     parser.add_argument("--test", metavar="PATH", help="test data, evaluated once after training")
     parser.add_argument(
         "--features", type=parse_columns, default=(), metavar="A,B", help="feature columns (default: all others)"
@@ -91,9 +95,9 @@ def infer_config(args: argparse.Namespace, spark: SparkSession | None, data: Dat
         DataError: If a named column is missing, or no column can be used as a feature.
     """
     sample, labels = _read_sample(spark, data)
-    label, spec = str(data.spec.label), data.spec
+    label, spec = data.spec.label_name, data.spec
     check_columns([*args.features, *args.exclude], sample.column_names)
-    excluded = {label, spec.weight, spec.valid_column, *args.exclude}
+    excluded = {*spec.label_columns, spec.weight, spec.valid_column, *args.exclude}
     names = [name for name in args.features or sample.column_names if name not in excluded]
     features, skipped = {}, {}
     for name in names:
@@ -117,8 +121,15 @@ def infer_config(args: argparse.Namespace, spark: SparkSession | None, data: Dat
             f"{data.train} has no usable feature besides the label {label!r}. Features must be numbers, strings, "
             "timestamps or lists. For images, write a configuration file that sets data.image."
         )
-    regression = args.task == "regression" if args.task else _is_regression(label, plain(sample[label].type), labels)
-    return InferredConfig(data, features, skipped, regression)
+    dtype, several = plain(sample[spec.label_columns[0]].type), len(spec.label_columns) > 1
+    tags = is_list(dtype) and is_text(dtype.value_type)
+    if args.task or tags:
+        regression = args.task == "regression"
+    elif several:
+        regression = any(value not in (0, 1, None) for batch in labels for value in batch)
+    else:
+        regression = _is_regression(label, dtype, labels)
+    return InferredConfig(data, features, skipped, regression, (tags or several) and not regression)
 
 
 def _read_sample(spark: SparkSession | None, data: DataConfig) -> tuple[pa.Table, Iterable[Sequence[Any]]]:
@@ -127,19 +138,20 @@ def _read_sample(spark: SparkSession | None, data: DataConfig) -> tuple[pa.Table
     The first rows alone would misjudge the task when a file is sorted by its label.
     """
 
-    path, label = str(data.train), str(data.spec.label)
+    path, labels = str(data.train), data.spec.label_columns
     if spark is None:
-        source = open_files(DataFiles(path, data.format, data.options), expect=[label])
-        check_columns([label], source.schema.names)
+        source = open_files(DataFiles(path, data.format, data.options), expect=labels)
+        check_columns(labels, source.schema.names)
         first = next((batch for batch in source.batches() if batch.num_rows), None)
         sample = source.schema.empty_table() if first is None else pa.Table.from_batches([first[:SAMPLE_ROWS]])
-        return sample, (pc.unique(batch[label]).to_pylist() for batch in source.batches())
-    rows = read_files(spark, spark_path(path, spark), data.format, data.options, expect=[label])
-    check_columns([label], rows.columns)
+        return sample, (pc.unique(batch[label]).to_pylist() for batch in source.batches() for label in labels)
+    rows = read_files(spark, spark_path(path, spark), data.format, data.options, expect=labels)
+    check_columns(labels, rows.columns)
 
     def collect_labels() -> Iterable[Sequence[Any]]:
-        distinct = rows.select(named_column(label).alias("label")).dropna().distinct()
-        yield [row[0] for row in distinct.limit(MAX_INTEGER_CLASSES + 1).collect()]
+        for label in labels:
+            distinct = rows.select(named_column(label).alias("label")).dropna().distinct()
+            yield [row[0] for row in distinct.limit(MAX_INTEGER_CLASSES + 1).collect()]
 
     return to_arrow(rows.limit(SAMPLE_ROWS)), collect_labels()
 

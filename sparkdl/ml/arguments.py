@@ -16,10 +16,11 @@ from pyspark.sql import DataFrame
 from pyspark.sql import types as T
 
 from sparkdl._typing import Shape
-from sparkdl.api import TrainedModel
+from sparkdl.api import TrainedModel, load
 from sparkdl.api.inference.spark import is_case_sensitive, match_names
 from sparkdl.config import SCHEMA, ModelConfig, TrainingConfig, Where, changed
 from sparkdl.data import DataSpec
+from sparkdl.data.spark.sampling import detect_kinds
 from sparkdl.data.spark.vector_metadata import classes_of, with_entries
 from sparkdl.errors import ConfigError
 from sparkdl.ml.objects import OBJECTS, SOURCE, as_object
@@ -39,7 +40,9 @@ LBFGS_ITERATIONS = 100  # MLlib's default for maxIter
 def match_param_columns(params: Params, df: DataFrame) -> DataFrame:
     """Respell columns that differ from the params only in case, unless `spark.sql.caseSensitive` is set."""
     values = get_param_values(params)
-    wanted = [*list_feature_columns(params), *(values[name] for name in COLUMN_PARAMS.values() if name in values)]
+    wanted = list_feature_columns(params)
+    for columns in (values.get(name, ()) for name in COLUMN_PARAMS.values()):
+        wanted += [columns] if isinstance(columns, str) else columns
     wanted += values.get("data", {}).get("key", ())
     names = match_names(df.columns, wanted, is_case_sensitive(df.sparkSession))
     return df if names == df.columns else df.toDF(*names)
@@ -65,7 +68,7 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
     return {
         "net": network,
         "spec": spec,
-        "classes": _list_classes(df, values) if loss is None or loss.target == "classes" else None,
+        "classes": _list_classes(df, spec.label, values) if loss is None or loss.target == "classes" else None,
         "loss": loss,
         "optimizer": optimizer,
         "schedule": values.get("schedule"),
@@ -120,9 +123,10 @@ def _choose_loss(loss: Loss | None, default: Loss | None) -> Loss | None:
     return loss
 
 
-def _list_classes(df: DataFrame, values: Mapping[str, Any]) -> tuple[float, ...] | None:
+def _list_classes(df: DataFrame, label: object, values: Mapping[str, Any]) -> tuple[float, ...] | None:
     """Return the classes implied by `layers` or a StringIndexer, or None to learn them from the data."""
-    label = values.get("labelCol", "")
+    if not isinstance(label, str):
+        return None
     if "layers" in values and label in df.columns and isinstance(df.schema[label].dataType, T.NumericType):
         return tuple(map(float, range(values["layers"][-1])))
     return classes_of(df, label)
@@ -151,11 +155,19 @@ def _choose_network(df: DataFrame, spec: DataSpec, values: Mapping[str, Any], fu
         if spec.image != "none" or len(spec.shape or ()) == 3:
             return spec, "cnn"
         tabular = with_entries(df, spec)
-        if tabular.entries or spec.columns or not is_array:
+        if tabular.entries or spec.columns or not is_array or _is_sparse(df, spec, values.get("initialModel")):
             return tabular, "tabular"
     numeric = is_array or all(isinstance(dtype, T.NumericType | T.BooleanType) for dtype in types)
     scaled = spec.standardize or spec.mean is not None or spec.scale != 1.0 or spec.columns or spec.numbers
     return replace(spec, standardize=True) if numeric and not scaled else spec, "mlp"
+
+
+def _is_sparse(df: DataFrame, spec: DataSpec, initial: Any) -> bool:
+    """Return whether the feature is a wide sparse vector that is embedded. An initial model keeps its own encoding."""
+    if spec.shape or spec.standardize or spec.mean or spec.scale != 1.0 or not detect_kinds(df, spec.features):
+        return False
+    model = load(initial) if isinstance(initial, str) else getattr(initial, "trained", initial)
+    return model is None or bool(model.data.spec.columns)
 
 
 def _build_perceptron(sizes: Sequence[int], shape: Shape, outputs: int) -> Layer:

@@ -43,10 +43,20 @@ class _ClassifierParams(Params):
         "an entry",
         typeConverter=TypeConverters.toBoolean,
     )
+    topK = Param(
+        Params._dummy(),
+        "topK",
+        "length of the output columns topLabels and topProbabilities; 0 omits them",
+        typeConverter=TypeConverters.toInt,
+    )
 
     def __init__(self) -> None:
         super().__init__()
-        self._setDefault(predictedLabelCol="predictedLabel", indexByLabel=True)
+        self._setDefault(predictedLabelCol="predictedLabel", indexByLabel=True, topK=0)
+
+    def getTopK(self) -> int:
+        """Return the value of `topK`."""
+        return self.getOrDefault(self.topK)
 
     def getIndexByLabel(self) -> bool:
         """Return the value of `indexByLabel`."""
@@ -66,7 +76,7 @@ class NeuralNetworkClassifier(NetworkEstimator, _ClassifierParams, Probabilistic
 
     Args:
         featuresCol: A vector, array or image column, or a list of raw columns.
-        labelCol: Column of numeric, string or boolean labels.
+        labelCol: Column of numeric, string or boolean labels or of tag lists, or a list of 0/1 columns.
         predictionCol: Output column for the label, or its index if it is not numeric. An empty name omits an output.
         probabilityCol: Output column for the class probabilities.
         rawPredictionCol: Output column for the centered logits.
@@ -93,6 +103,9 @@ class NeuralNetworkClassifier(NetworkEstimator, _ClassifierParams, Probabilistic
         tol: Convergence tolerance of L-BFGS.
         blockSize: Accepted for compatibility with MLlib, and ignored.
         indexByLabel: Whether `probability[k]` belongs to integer label k, as Spark's evaluators assume.
+        attributionsCol: Output column that maps each feature to its attribution. See `TrainedModel.explain`.
+        attributionTarget: The class, tag, label column or quantile that the attributions explain.
+        topK: Add the columns `topLabels` and `topProbabilities` with this many entries, best first.
 
     Example:
         >>> classifier = NeuralNetworkClassifier(featuresCol=["age", "job"], labelCol="income")
@@ -109,7 +122,7 @@ class NeuralNetworkClassifier(NetworkEstimator, _ClassifierParams, Probabilistic
         self,
         *,
         featuresCol: str | Sequence[str] = "features",
-        labelCol: str = "label",
+        labelCol: str | Sequence[str] = "label",
         predictionCol: str = "prediction",
         probabilityCol: str = "probability",
         rawPredictionCol: str = "rawPrediction",
@@ -135,7 +148,10 @@ class NeuralNetworkClassifier(NetworkEstimator, _ClassifierParams, Probabilistic
         solver: str | None = None,
         tol: float | None = None,
         blockSize: int | None = None,
+        attributionsCol: str | None = None,
+        attributionTarget: str | float | None = None,
         indexByLabel: bool = True,
+        topK: int = 0,
     ) -> None:
         super().__init__()
         self.setParams(**self._input_kwargs)
@@ -160,6 +176,8 @@ class NeuralNetworkClassificationModel(NetworkModel, _ClassifierParams, Probabil
     @property
     def labels(self) -> tuple[Any, ...]:
         """Labels in the order of the probability vector. With `indexByLabel`, integers run from 0 to the maximum."""
+        if self.trained.targets:
+            return self.trained.targets
         classes = self._classes
         limit = len(classes) + MAX_ABSENT_CLASSES
         if self.getIndexByLabel() and self._has_numeric_labels and all(0 <= k < limit and k == int(k) for k in classes):
@@ -183,13 +201,17 @@ class NeuralNetworkClassificationModel(NetworkModel, _ClassifierParams, Probabil
         """Set `predictedLabelCol` and return this model."""
         return self._set(predictedLabelCol=value)
 
+    def setTopK(self, value: int) -> Self:
+        """Set `topK` and return this model."""
+        return self._set(topK=value)
+
     def setIndexByLabel(self, value: bool) -> Self:
         """Set `indexByLabel` and return this model."""
         return self._set(indexByLabel=value)
 
     @property
     def _classes(self) -> tuple[Any, ...]:
-        return self.trained.classes or (0, 1)  # a sigmoid output has no stored classes
+        return self.trained.classes or self.trained.targets or (0, 1)  # a sigmoid output has no stored classes
 
     @property
     def _has_numeric_labels(self) -> bool:
@@ -204,12 +226,17 @@ class NeuralNetworkClassificationModel(NetworkModel, _ClassifierParams, Probabil
             indexed=not self._has_numeric_labels,
             label="" if self._has_numeric_labels else self.getPredictedLabelCol(),
             index_by_label=self.labels != self._classes,
+            top_k=self.getTopK(),
+            top_labels="topLabels",
+            top_probabilities="topProbabilities",
         )
 
     def _get_thresholds(self) -> tuple[float, ...]:
         """Return the thresholds in the order of the network's outputs."""
         if not (thresholds := self.getThresholds() if self.isDefined("thresholds") else []):
             return ()
+        if self.trained.targets:
+            raise ConfigError("thresholds need one class per row. For several labels, threshold the probabilities.")
         if len(thresholds) not in (self.numClasses, len(self._classes)):
             raise ConfigError(f"thresholds must have one entry per class ({self.numClasses}); got {len(thresholds)}.")
         if not all(threshold >= 0 for threshold in thresholds):

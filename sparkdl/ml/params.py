@@ -86,6 +86,10 @@ def _to_layer_sizes(value: Any) -> list[int]:
     return sizes
 
 
+def _to_label(value: Any) -> Any:
+    return value if isinstance(value, str | int) else TypeConverters.toFloat(value)
+
+
 def _to_solver(value: Any) -> str:
     if value != "l-bfgs":
         raise InvalidValueError(f'solver must be "l-bfgs"; got {value!r}. For gradient descent, set optimizer="sgd".')
@@ -113,6 +117,13 @@ class NetworkParams(HasWeightCol, HasValidationIndicatorCol, HasMaxIter, HasStep
         "featuresCol",
         "a column of vectors, arrays or images, or a list of columns of any kind: numbers, strings, dates, vectors",
         _to_column_names,
+    )
+    labelCol = declare_param("labelCol", "the label column, or a list of numeric or boolean columns", _to_column_names)
+    attributionsCol = declare_param(
+        "attributionsCol", "output column that maps each feature to its attribution", TypeConverters.toString
+    )
+    attributionTarget = declare_param(
+        "attributionTarget", "the class, tag, label column or quantile that attributionsCol explains", _to_label
     )
     maxIter = declare_param(
         "maxIter", "maximum number of epochs; the default depends on the network", _make_count_converter("maxIter")
@@ -148,7 +159,7 @@ class NetworkParams(HasWeightCol, HasValidationIndicatorCol, HasMaxIter, HasStep
 
     def __init__(self) -> None:
         super().__init__()
-        self._setDefault(seed=0)  # Spark's default differs from one session to the next
+        self._setDefault(seed=0, attributionsCol="")  # Spark's default seed differs from one session to the next
 
 
 with_getters(NetworkParams)

@@ -29,7 +29,7 @@ class NeuralNetworkRegressor(NetworkEstimator, Regressor["NeuralNetworkRegressio
     Params and errors are the same as for `NeuralNetworkClassifier`, except for those about classes and these three.
 
     Args:
-        labelCol: Column of numeric, array or vector targets.
+        labelCol: Column of numeric, array or vector targets, or a list of numeric columns.
         predictionCol: Output column for the predicted value or vector.
         loss: Loss object, name or dict. Defaults to mean squared error.
 
@@ -47,7 +47,7 @@ class NeuralNetworkRegressor(NetworkEstimator, Regressor["NeuralNetworkRegressio
         self,
         *,
         featuresCol: str | Sequence[str] = "features",
-        labelCol: str = "label",
+        labelCol: str | Sequence[str] = "label",
         predictionCol: str = "prediction",
         weightCol: str | None = None,
         validationIndicatorCol: str | None = None,
@@ -69,6 +69,8 @@ class NeuralNetworkRegressor(NetworkEstimator, Regressor["NeuralNetworkRegressio
         solver: str | None = None,
         tol: float | None = None,
         blockSize: int | None = None,
+        attributionsCol: str | None = None,
+        attributionTarget: str | float | None = None,
     ) -> None:
         super().__init__()
         self.setParams(**self._input_kwargs)

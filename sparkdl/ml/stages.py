@@ -14,10 +14,12 @@ import pyarrow as pa
 from pyspark.ml.linalg import Vector
 from pyspark.ml.util import MLReadable, MLWritable
 from pyspark.sql import DataFrame
+from typing_extensions import Self
 
 from sparkdl.api import TrainedModel, fit
 from sparkdl.api.inference.scoring import Outputs, Scorer
 from sparkdl.api.inference.spark import select_inputs, transform
+from sparkdl.api.inspection.attributions import Explainer
 from sparkdl.api.sources import is_spark_frame
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs
@@ -110,6 +112,14 @@ class NetworkModel(NetworkParams, PersistentStage):
         shape = self.trained.data.shape
         return len(shape.parts) if isinstance(shape, Inputs) else math.prod(shape)
 
+    def setAttributionsCol(self, value: str) -> Self:
+        """Set `attributionsCol` and return this model."""
+        return self._set(attributionsCol=value)
+
+    def setAttributionTarget(self, value: str | float) -> Self:
+        """Set `attributionTarget` and return this model."""
+        return self._set(attributionTarget=value)
+
     def evaluate(self, dataset: DataFrame) -> dict[str, Any]:
         """Compute the loss and metrics. Class predictions are the most likely class, regardless of `thresholds`.
 
@@ -134,17 +144,23 @@ class NetworkModel(NetworkParams, PersistentStage):
             The value that `transform` would put into the prediction column.
 
         Raises:
-            ConfigError: If the model was trained on several feature columns.
+            ConfigError: If the model was trained on several feature columns, or predicts several values.
             DataError: If the vector is invalid.
         """
-        return float(self._score_vector(value, "prediction"))
+        if isinstance(prediction := self._score_vector(value, "prediction"), list):
+            raise ConfigError("predict returns one number, but this model predicts several values. Call transform.")
+        return float(prediction)
 
     @abstractmethod
     def _get_outputs(self) -> Outputs:
         """Return the output columns and decision rule that the current params select."""
 
     def _transform(self, dataset: DataFrame) -> DataFrame:
-        return transform(dataset, self._create_scorer(self._get_outputs()), renamed=self._map_columns())
+        outputs, values = self._get_outputs(), get_param_values(self)
+        if "attributionsCol" in values:
+            explainer = Explainer.create(self._create_scorer(outputs), target=values.get("attributionTarget"))
+            outputs = replace(outputs, attributions=values["attributionsCol"], explainer=explainer)
+        return transform(dataset, self._create_scorer(outputs), renamed=self._map_columns())
 
     def _create_scorer(self, outputs: Outputs) -> Scorer:
         return Scorer(self.trained.model, self.trained.params, self.trained.data, outputs)
@@ -160,8 +176,8 @@ class NetworkModel(NetworkParams, PersistentStage):
         kept = {name: spellings.get(name, spellings.get(name.lower())) for name in trained}
         others = (name for name in current if name not in kept.values())
         mapping = {name: match or next(others) for name, match in kept.items()}
-        targets = {info.spec.label: "labelCol", info.spec.weight: "weightCol"}
-        return {name: values.get(param, name) for name, param in targets.items() if name} | mapping
+        targets = {info.spec.label_name: values.get("labelCol"), info.spec.weight: values.get("weightCol")}
+        return {name: column for name, column in targets.items() if name and isinstance(column, str)} | mapping
 
     def _score_vector(self, value: Vector, output: str) -> Any:
         columns = self.trained.data.scoring_spec.read_columns

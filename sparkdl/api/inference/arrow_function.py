@@ -41,7 +41,7 @@ def _create_pandas_udf(function: BatchFunction, return_type: T.DataType) -> Any:
     def predict(batches: Iterator[Any]) -> Iterator[Any]:
         for result in function(tuple(map(_from_pandas, _as_tuple(batch))) for batch in batches):
             columns = pa.RecordBatch.from_struct_array(result) if pa.types.is_struct(result.type) else result
-            yield columns.to_pandas(integer_object_nulls=True)
+            yield columns.to_pandas(integer_object_nulls=True, maps_as_pydicts="strict")
 
     predict.__annotations__ = {"batches": Iterator[pd.Series], "return": Iterator[pd.Series]}  # also covers structs
     functions: Any = F

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cache
 from typing import TYPE_CHECKING
@@ -18,15 +18,18 @@ from sparkdl.data import DataInfo, DataSpec, LabelMap, TableEncoder, packed_rows
 from sparkdl.data.shards.pack import LabelledRows, labelled_rows
 from sparkdl.data.tabular.features import CategoryFeature
 from sparkdl.data.tabular.vocabulary import UNSEEN
-from sparkdl.errors import DataError
+from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs
-from sparkdl.nn import Model
+from sparkdl.nn import Model, plain_loss
+from sparkdl.nn.losses.regression import Quantile
 from sparkdl.train.step.allocator import USUAL, hold
 from sparkdl.train.step.threads import Threads, cores
 from sparkdl.versions import from_arrow_schema
 
 if TYPE_CHECKING:
     from pyspark.sql.types import StructType
+
+    from sparkdl.api.inspection.attributions import Explainer
 
 __all__ = ["Outputs", "Scorer", "log_unseen_categories"]
 
@@ -35,6 +38,7 @@ log = logging.getLogger(__name__)
 CHUNK_BYTES = 64 << 20  # network inputs and outputs that are processed at once
 BYTES_PER_OUTPUT = 32  # logit, probability and raw prediction, including their float64 copies
 DOUBLE_LIST = pa.list_(pa.field("element", pa.float64(), nullable=False))
+FEATURE_MAP = pa.map_(pa.string(), pa.float64())
 LABEL_TYPES = {bool: pa.bool_(), int: pa.int64(), float: pa.float64(), str: pa.string()}
 MAX_EXACT_INTEGER = 2**53  # doubles represent every integer up to this one
 ABSENT_CLASS_LOGIT = -1e9  # has probability 0 after softmax but, unlike -inf, is valid JSON
@@ -55,6 +59,11 @@ class Outputs:
         unseen: Column that lists the features whose value is outside the training vocabulary.
         plain_types: Keep integer labels and arrays instead of converting them to Spark ML's doubles and vectors.
         index_by_label: Store the probability and logit of label k at position k. Labels must be integers >= 0.
+        top_k: Length of the two top-k columns. 0 omits both.
+        top_labels: Column for the most probable labels, best first.
+        top_probabilities: Column for their probabilities.
+        attributions: Column for a map from feature name to attribution. It needs `explainer`.
+        explainer: Computes the attributions.
     """
 
     prediction: str = "prediction"
@@ -67,6 +76,16 @@ class Outputs:
     unseen: str = ""
     plain_types: bool = False
     index_by_label: bool = False
+    top_k: int = 0
+    top_labels: str = "top_labels"
+    top_probabilities: str = "top_probabilities"
+    attributions: str = ""
+    explainer: Explainer | None = None
+
+    @property
+    def baseline(self) -> str:
+        """Column for the baseline prediction that the attributions start from."""
+        return self.attributions and f"{self.attributions}_baseline"
 
 
 @dataclass(frozen=True, eq=False)
@@ -97,7 +116,21 @@ class Scorer:
         """Class labels: (0, 1) for a single sigmoid output, and () for regression and multi-label models."""
         if self.data.labels is not None:
             return self.data.labels.classes
-        return (0, 1) if self.probabilistic and self.prediction_shape in ((), (1,)) else ()
+        return (0, 1) if self.probabilistic and self.prediction_shape in ((), (1,)) and not self.targets else ()
+
+    @property
+    def targets(self) -> tuple[Label, ...]:
+        """The quantile levels, tags or label columns that the predictions stand for. Empty for other models."""
+        spec, loss = self.data.spec, plain_loss(self.model.loss)
+        if isinstance(loss, Quantile):
+            return loss.levels
+        one_each = self.prediction_shape == (len(spec.label_columns),) != (1,)
+        return spec.tags or (spec.label_columns if one_each else ())
+
+    @property
+    def output_labels(self) -> tuple[Label, ...]:
+        """The classes or targets, or else the indices of the predicted values."""
+        return self.classes or self.targets or tuple(range(math.prod(self.prediction_shape)))
 
     @property
     def output_width(self) -> int:
@@ -109,7 +142,8 @@ class Scorer:
         """Number of rows whose network inputs and outputs fit into CHUNK_BYTES."""
         input_bytes = 8 if isinstance(self.data.shape, Inputs) else self.params.itemsize
         width = max(math.prod(self.model.out_shape), self.output_width)
-        return max(1, CHUNK_BYTES // (math.prod(self.data.shape) * input_bytes + width * BYTES_PER_OUTPUT))
+        rows = max(1, CHUNK_BYTES // (math.prod(self.data.shape) * input_bytes + width * BYTES_PER_OUTPUT))
+        return min(rows, self.data.max_batch_rows or rows)
 
     @property
     def arrow_schema(self) -> pa.Schema:
@@ -119,6 +153,10 @@ class Scorer:
             types |= {"probability": DOUBLE_LIST, "raw": DOUBLE_LIST}
         if self.classes:
             types["label"] = LABEL_TYPES[type(self.classes[0])]
+        if self.outputs.top_k:
+            self._check_top_k(self.outputs.top_k)
+            types |= {"top_labels": self._label_list_type, "top_probabilities": pa.list_(pa.float64())}
+        types |= {"attributions": FEATURE_MAP, "baseline": pa.float64()}
         types["unseen"] = pa.list_(pa.string())
         return pa.schema({name: dtype for name, dtype in types.items() if getattr(self.outputs, name)})
 
@@ -149,6 +187,8 @@ class Scorer:
         schema, pending = self.arrow_schema, []
         for x, valid, ends_batch in self._encode(batches):
             columns = {} if schema.names == ["unseen"] else self._compute_columns(x, valid, schema)
+            if self.outputs.explainer is not None:
+                columns |= self._compute_attributions(self.outputs.explainer, x, valid)
             if "unseen" in schema.names:
                 columns["unseen"] = _insert_nulls(_list_flagged_names(self.find_unseen(x), len(x)), valid)
             pending.append(pa.StructArray.from_arrays([columns[name] for name in schema.names], fields=list(schema)))
@@ -158,27 +198,55 @@ class Scorer:
 
     def predict(self, table: pa.Table | Iterable[pa.RecordBatch]) -> Array:
         """Return probabilities or regression values of shape (N, *prediction_shape), with NaN for invalid rows."""
-        batches = table.combine_chunks().to_batches() if isinstance(table, pa.Table) else table
-        chunks = [np.empty((0, *self.prediction_shape), self.params.dtype)]
-        for x, valid, _ in self._encode(batches):
-            y = self.model.loss.link(self._run_network(x))
-            chunks.append(np.full((len(valid), *y.shape[1:]), np.nan, y.dtype))
-            chunks[-1][valid] = y
-        return np.concatenate(chunks)
+        return self.map_rows(self.predict_encoded, table)
 
     def predict_array(self, x: Array) -> Array:
         """Like `predict`, for a numeric array with one sample per row."""
+        return self.map_rows(self.predict_encoded, x)
+
+    def predict_encoded(self, x: Array) -> Array:
+        """Like `predict`, for network inputs that are already encoded."""
+        return self.model.loss.link(self._run_network(x))
+
+    def map_rows(self, function: Callable[[Array], Array], rows: pa.Table | Iterable[pa.RecordBatch] | Array) -> Array:
+        """Apply `function` to chunks of encoded rows and concatenate the results, with NaN for invalid rows."""
+        if isinstance(rows, np.ndarray):
+            return self._map_array(function, rows)
+        chunks = []
+        for x, valid, _ in self._encode(rows.combine_chunks().to_batches() if isinstance(rows, pa.Table) else rows):
+            y = function(x)
+            chunks.append(np.full((len(valid), *y.shape[1:]), np.nan, y.dtype))
+            chunks[-1][valid] = y
+        return np.concatenate(chunks) if chunks else function(np.empty((0, *self.data.shape), self.params.dtype))
+
+    def _map_array(self, function: Callable[[Array], Array], x: Array) -> Array:
         if isinstance(self.data.shape, Inputs):
             names = self.data.scoring_spec.read_columns
             if len(names) == 1 and self.data.spec.entries and x.ndim == 2:  # trained on one vector column
-                return self.predict(pa.table({names[0]: pa.FixedSizeListArray.from_arrays(x.ravel(), x.shape[1])}))
+                return self.map_rows(
+                    function, pa.table({names[0]: pa.FixedSizeListArray.from_arrays(x.ravel(), x.shape[1])})
+                )
             raise DataError(
                 f"This model requires the named columns {', '.join(names)}; got an array. Pass a pandas DataFrame, a "
                 "pyarrow Table or a dict."
             )
         x, step = _reshape_samples(x, self.data.shape), self.chunk_rows
         starts = range(0, max(len(x), 1), step)
-        return np.concatenate([self.model.loss.link(self.forward(x[start : start + step])) for start in starts])
+        return np.concatenate([function(self.data.preprocess(x[start : start + step])) for start in starts])
+
+    def select_top_k(self, y: Array, k: int) -> tuple[Array, Array]:
+        """Return the labels and probabilities (N, k) of the k largest entries of `y`. Ties go to the lowest index."""
+        self._check_top_k(k)
+        y = _expand_binary(y) if self.classes else y
+        order = np.argsort(-y, axis=1, kind="stable")[:, :k]
+        labels, probabilities = np.array(self.output_labels, object)[order], np.take_along_axis(y, order, axis=1)
+        labels[np.isnan(probabilities)] = None
+        return labels, probabilities
+
+    def decode_tags(self, y: Array) -> Array:
+        """List the targets with a probability above 0.5 for each row (N,), with None for invalid rows."""
+        names = np.array(self.targets, object)
+        return np.fromiter((None if np.isnan(p).any() else names[p > 0.5].tolist() for p in y), object, len(y))
 
     def decode_labels(self, y: Array) -> Array:
         """Convert the probabilities from `predict` to class labels (N,), with None for invalid rows."""
@@ -233,11 +301,32 @@ class Scorer:
             index = self._choose_classes(values["probability"])
             values["label"] = (self.data.labels or LabelMap(self.classes)).decode(index)
             values["prediction"] = index if self.outputs.indexed else values["label"]
+        if self.data.spec.tags and self.probabilistic:
+            values["prediction"] = self.decode_tags(y)
+        if self.outputs.top_k:
+            values["top_labels"], values["top_probabilities"] = self.select_top_k(y, self.outputs.top_k)
         if self.outputs.index_by_label:
             for name, fill in (("probability", 0.0), ("raw", ABSENT_CLASS_LOGIT)):
                 if name in schema.names:
                     values[name] = _scatter_columns(values[name], np.array(self.classes, np.int64), fill)
         return {f.name: _insert_nulls(_to_arrow(values[f.name], f.type), valid) for f in schema if f.name in values}
+
+    def _compute_attributions(self, explainer: Explainer, x: Array, valid: Array) -> dict[str, pa.Array]:
+        result, valid = _drop_nan_rows(explainer.explain(self, x), valid)
+        count = len(explainer.features)
+        keys = pa.array(list(explainer.features)).take(np.tile(np.arange(count), len(result)))
+        maps = pa.MapArray.from_arrays(np.arange(len(result) + 1, dtype=np.int32) * count, keys, result[:, :-1].ravel())
+        return {"attributions": _insert_nulls(maps, valid), "baseline": _insert_nulls(pa.array(result[:, -1]), valid)}
+
+    def _check_top_k(self, k: int) -> None:
+        if not self.probabilistic or len(self.prediction_shape) > 1:
+            raise ConfigError("Top-k output requires a classifier with one probability per label.")
+        if not isinstance(k, int | np.integer) or k < 1:
+            raise ConfigError(f"Top-k output needs an integer k >= 1; got {k!r}.")
+
+    @property
+    def _label_list_type(self) -> pa.DataType:
+        return pa.list_(LABEL_TYPES[type(self.output_labels[0])])
 
     def _choose_classes(self, y: Array) -> Array:
         """Convert probabilities (N, K) to class indices (N,), applying the thresholds."""
@@ -263,6 +352,8 @@ class Scorer:
     @property
     def _prediction_type(self) -> pa.DataType:
         labels = self.data.labels
+        if self.data.spec.tags and self.probabilistic:
+            return self._label_list_type
         if labels is None:
             return pa.float64() if self.prediction_shape in ((), (1,)) else DOUBLE_LIST
         exact = labels.type is int and all(abs(int(label)) <= MAX_EXACT_INTEGER for label in labels.classes)
@@ -331,9 +422,9 @@ def _list_flagged_names(masks: dict[str, Array], rows: int) -> pa.Array:
 
 
 def _to_arrow(values: Array, dtype: pa.DataType) -> pa.Array:
-    if dtype == DOUBLE_LIST:
+    if pa.types.is_list(dtype) and values.ndim > 1:
         offsets = np.arange(len(values) + 1, dtype=np.int32) * math.prod(values.shape[1:])
-        return pa.ListArray.from_arrays(offsets, pa.array(values.ravel().astype(np.float64)), type=dtype)
+        return pa.ListArray.from_arrays(offsets, _to_arrow(values.ravel(), dtype.value_type), type=dtype)
     return pa.array(values.ravel().astype(np.float64) if dtype == pa.float64() else values, dtype)
 
 

@@ -32,7 +32,8 @@ ShardReducer = Callable[[Scorer, int, Batches], Array]  # (scorer, shard index, 
 
 def evaluate(scorer: Scorer, data: Dataset, metrics: tuple[Metric, ...], workers: int) -> dict[str, Any]:
     """Compute the loss and metrics on labelled data. See `TrainedModel.evaluate`."""
-    metric_set = MetricSet(scorer.model.loss, metrics, scorer.model.out_shape)
+    targets = tuple(map(str, scorer.targets)) if len(scorer.targets) > 1 else ()
+    metric_set = MetricSet(scorer.model.loss, metrics, scorer.model.out_shape, targets=targets)
     sums, excluded = aggregate_rows(scorer, data, functools.partial(sum_metrics, metric_set), metric_set.size, workers)
     return metric_set.results(sums) | ({"unseen_label_rows": excluded} if excluded else {})
 

@@ -17,14 +17,13 @@ from sparkdl._plotting import create_subplots, escape_label, save_figure
 from sparkdl._text import format_table
 from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import Scorer
+from sparkdl.api.inspection.attributions import locate_features
 from sparkdl.api.inspection.evaluate import Batches, aggregate_rows
 from sparkdl.config import from_python
-from sparkdl.data import DataInfo
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.inputs import Inputs
 from sparkdl.train import Metric, MetricSet
 from sparkdl.train.callbacks.monitor import direction
-from sparkdl.train.metrics import LogLoss, MeanSquaredError
+from sparkdl.train.metrics import LogLoss, MeanSquaredError, loss_metric
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -94,9 +93,9 @@ def permutation_importance(
     """
     if repeats < 1 or rows < 1:
         raise ConfigError(f"importance requires repeats >= 1 and rows >= 1; got repeats={repeats}, rows={rows}.")
-    columns = _locate_features(scorer.data)
+    columns = locate_features(scorer.data, "importance")
     model = scorer.model
-    if metric is None:
+    if (metric := metric or loss_metric(model.loss)) is None:
         metric = MeanSquaredError() if model.loss.target == "values" and not model.loss.from_logits else LogLoss()
     metrics = MetricSet(model.loss, (from_python(Metric, metric, "metric"),), model.out_shape)
     (metric,) = metrics.metrics
@@ -110,18 +109,6 @@ def permutation_importance(
     changes = (sign * (score - np.reshape(shuffled_scores, (len(columns), repeats)))).tolist()
     by_feature = dict(zip(columns, changes, strict=True))
     return Importance(metric.name, score, dict(sorted(by_feature.items(), key=lambda item: -math.fsum(item[1]))))
-
-
-def _locate_features(info: DataInfo) -> dict[str, slice]:
-    """Map each feature name to its slice of an encoded row."""
-    if isinstance(info.shape, Inputs):
-        return {part.name: at for part, at in info.shape.slices()}
-    names = info.spec.features
-    if len(info.shape) != 1:
-        raise ConfigError(f"importance requires tabular or one-dimensional samples; got shape {tuple(info.shape)}.")
-    if len(names) != info.shape[0]:
-        names = tuple(f"{names[0]}[{i}]" for i in range(info.shape[0]))
-    return {name: slice(i, i + 1) for i, name in enumerate(names)}
 
 
 def _sum_shuffled_metrics(

@@ -69,7 +69,7 @@ def _configure_from_data(args: argparse.Namespace) -> Config:
     check_output(draft.output)
     inferred = infer_config(args, spark, draft.data)
     config = load(None, args.set, args.allow_code, defaults=inferred.to_dict())
-    task = "classification" if config.loss.target == "classes" else "regression"
+    task = "classification" if config.loss.target == "classes" or config.loss.from_logits else "regression"
     spec = config.data.spec
     print(f"task: {task} of {spec.label!r} from {len(spec.features)} feature column(s)", flush=True)
     return config

@@ -17,10 +17,11 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from sparkdl._compat import check_format_version
-from sparkdl.data import Category, DataSpec
+from sparkdl.data import Category, DataSpec, Text
 from sparkdl.data.spark.columns import named_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, spooling_error
 from sparkdl.data.spark.materialize import freeze_modules
+from sparkdl.data.spark.sampling import detect_kinds
 from sparkdl.data.spark.session import parallelism
 from sparkdl.data.stats.quantiles import Sample
 from sparkdl.data.tabular.vocabulary import Counts
@@ -193,10 +194,12 @@ class Statistics:
 def group_columns(df: DataFrame, spec: DataSpec, target: str) -> ColumnGroups:
     """Decide how to profile each feature and the label. `target` is the loss's: "classes" or "values"."""
     types = dict(df.dtypes)
+    detected = detect_kinds(df, [name for name in spec.features if name not in spec.columns], spec.missing)
     groups: dict[str, list[str]] = {"numbers": [], "categories": [], "others": []}
     for name in dict.fromkeys((*spec.features, *spec.label_columns)):
-        kind, declared = types[name].partition("(")[0], spec.columns.get(name)
+        kind, declared = types[name].partition("(")[0], spec.columns.get(name) or detected.get(name)
         scalar = kind in ("tinyint", "smallint", "int", "bigint", "float", "double", "decimal", "boolean", "string")
+        scalar &= not isinstance(declared, Text)  # every free text would count as an unseen category
         categorical = type(declared) is Category or (declared is None and kind in ("string", "boolean"))
         if name in spec.label_columns:
             categorical = target == "classes" or kind in ("string", "boolean")
@@ -217,7 +220,7 @@ def profile_rows(df: DataFrame, partition: str, kinds: ColumnGroups, missing: It
         row_hash(df),
         *(try_cast(clean(name), "double") for name in kinds.numbers),
         *(clean(name).cast("string") for name in kinds.categories),
-        *(named_column(name).isNull() for name in kinds.others),
+        *(clean(name).isNull() for name in kinds.others),
     ]
     selected = df.select(*(c.alias(f"c{i}") for i, c in enumerate(columns)))
     slots = parallelism(df.sparkSession)

@@ -1,0 +1,132 @@
+"""Low-latency encoding of one row that is given as a dict.
+
+The batch path spends milliseconds on schemas and Arrow calls, however few rows there are. Here plain numbers, known
+categories and local times are encoded directly. Any other value takes the batch path for its column alone, and an
+invalid row takes it entirely, so that cleaning rules and error messages exist only once.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from bisect import bisect_right
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from datetime import datetime
+from typing import Any, cast
+
+import numpy as np
+import pyarrow as pa
+
+from sparkdl._typing import Array
+from sparkdl.api.inference.scoring import MAX_EXACT_INTEGER, log_unseen_categories
+from sparkdl.data import DataInfo, Number, TableEncoder, packed_rows, resolve
+from sparkdl.data.schema import Packing
+from sparkdl.data.tabular.column_types import Category
+from sparkdl.data.tabular.features import CategoryFeature, Feature, NumberFeature, TimeFeature
+from sparkdl.data.tabular.vocabulary import UNSEEN
+from sparkdl.errors import DataError
+
+__all__ = ["ColumnEncoder", "RowEncoder"]
+
+MAX_CACHED = 50_000  # encoded values per column; half of them may be preloaded from the vocabulary
+MAX_CACHED_CHARS = 200
+SCALARS = (str, int, float, datetime, type(None))
+LOCAL_TIME = re.compile(r"(19|20)\d\d-\d\d-\d\d([T ]\d\d:\d\d:\d\d(\.\d{1,6})?)?", re.ASCII)
+
+
+class RowEncoder:
+    """Encodes a dict with one value per feature exactly as `Scorer` would. Threads may share an instance."""
+
+    def __init__(self, info: DataInfo) -> None:
+        self._info = info
+        features = info.preprocess.features if isinstance(info.preprocess, TableEncoder) else ()
+        self._supported = not info.spec.entries and not any(feature.column.is_variable for feature in features)
+        self._columns = [ColumnEncoder(info, feature).specialize() for feature in features if self._supported]
+
+    def encode(self, row: Mapping[str, Any]) -> Array | None:
+        """Return the network input (1, *shape), or None if the batch path must handle `row`."""
+        if not self._supported or not any(isinstance(value, SCALARS) for value in row.values()):
+            return None
+        if not all(name in row for name in self._info.spec.features):
+            return None
+        values = [row[name] for name in self._info.spec.features]
+        if not self._columns:
+            return self._encode_numbers(values)
+        try:
+            return np.array([[x for encode, value in zip(self._columns, values, strict=True) for x in encode(value)]])
+        except (DataError, ValueError, TypeError, OverflowError, NotImplementedError):
+            return None
+
+    def _encode_numbers(self, values: list[Any]) -> Array | None:
+        """Encode the row of a model whose numeric columns form one array."""
+        if len(values) != math.prod(self._info.shape) or not all(map(_is_plain_number, values)):
+            return None
+        return self._info.preprocess(np.array(values, np.float64).reshape(1, *self._info.shape))
+
+
+class ColumnEncoder:
+    """Encodes Python values of one tabular feature."""
+
+    def __init__(self, info: DataInfo, feature: Feature) -> None:
+        self._feature, self._name = feature, feature.column.name
+        spec = replace(info.spec, features=(self._name,), columns={}, entries={}, text=(), handle_invalid="error")
+        self._info = replace(info, spec=spec, preprocess=TableEncoder((feature,)))
+        self._packings: dict[pa.DataType, Packing] = {}
+        self._cache: dict[tuple[type, Any], list[float]] = {}  # the type is part of the key, because True == 1
+
+    def encode_batch(self, values: Sequence[Any]) -> Array:
+        """Encode N values as (N, width) through the batch path, or raise DataError."""
+        column = pa.array(values, from_pandas=True)
+        batch = pa.record_batch([column], [self._name])
+        if column.type not in self._packings:
+            self._packings[column.type] = self._info.checked(resolve(self._info.scoring_spec, batch.schema))
+        return self._info.preprocess(packed_rows(batch, self._packings[column.type])[0])
+
+    def specialize(self) -> Callable[[Any], Sequence[float]]:
+        """Return the fastest function that encodes one value of this feature."""
+        feature = self._feature
+        if isinstance(feature, NumberFeature):
+            self._knots, self._range = feature.knots.tolist(), feature.range
+            return self._encode_number
+        if isinstance(feature, CategoryFeature) and feature.vocabulary and type(feature.column.kind) is Category:
+            values = feature.vocabulary.values[: MAX_CACHED // 2].to_pylist()
+            codes = self.encode_batch(values).tolist() if values else []
+            self._cache = {(type(value), value): x for value, x in zip(values, codes, strict=True)}
+        return self._encode_time if isinstance(feature, TimeFeature) else self._encode_cached
+
+    def _encode_number(self, value: Any) -> Sequence[float]:
+        """Scalar version of `NumberFeature.encode`, with the same operations in the same order."""
+        if not _is_plain_number(value):
+            return self._encode_cached(None if isinstance(value, float) and math.isnan(value) else value)
+        feature, x = cast(NumberFeature, self._feature), float(value)
+        scale, z = cast(Number, feature.column.kind).scale, (x - feature.mean) / feature.std
+        if scale == "standard":
+            return (z,)
+        knots, (low, high) = self._knots, self._range
+        at = min(max(bisect_right(knots, x) - 1, 0), len(knots) - 2)
+        if scale == "bins" and (width := knots[at + 1] - knots[at]):
+            return at + min(max((x - knots[at]) / width, 0.0), 1.0), min(max(z, low), high)
+        return list(feature.encode(np.array([x]))[0])
+
+    def _encode_time(self, value: Any) -> Sequence[float]:
+        is_iso = isinstance(value, str) and LOCAL_TIME.fullmatch(value) and value not in self._info.spec.missing
+        if is_iso or (type(value) is datetime and value.tzinfo is None):
+            return list(self._feature.encode(np.array([value], "datetime64[us]").view(np.int64))[0])
+        return self._encode_cached(value)
+
+    def _encode_cached(self, value: Any) -> Sequence[float]:
+        cacheable = len(value) <= MAX_CACHED_CHARS if isinstance(value, str) else isinstance(value, int | None)
+        if cacheable and (cached := self._cache.get((type(value), value))) is not None:
+            return cached
+        x: list[float] = self.encode_batch([value])[0].tolist()
+        if isinstance(self._feature, CategoryFeature) and UNSEEN in x:
+            log_unseen_categories({self._name: 1}, 1)
+        if cacheable and len(self._cache) < MAX_CACHED:
+            self._cache[type(value), value] = x
+        return x
+
+
+def _is_plain_number(value: Any) -> bool:
+    """Return whether a value is an int or float that needs no validation and converts to float64 exactly."""
+    return type(value) in (float, int, np.float64, np.int64) and -MAX_EXACT_INTEGER <= value <= MAX_EXACT_INTEGER

@@ -1,0 +1,155 @@
+"""Per-row feature attributions: Shapley values against one baseline row (Sundararajan and Najmi 2020).
+
+Starting from the baseline, features take the row's values one at a time, and each is credited with the change in the
+prediction. The changes telescope, so they sum to prediction - baseline for every order. Averaging over random orders
+and their reverses estimates the Shapley values, exactly so if features interact only in pairs.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from sparkdl._text import suggest
+from sparkdl._typing import Array, Label
+from sparkdl.api.inference.scoring import Scorer
+from sparkdl.api.inference.single_row import ColumnEncoder
+from sparkdl.data import DataInfo, TableEncoder
+from sparkdl.data.tabular.column_types import Category
+from sparkdl.data.tabular.features import CategoryFeature, Feature, NumberFeature
+from sparkdl.errors import ConfigError
+from sparkdl.inputs import Inputs
+
+__all__ = ["PERMUTATIONS", "Attributions", "Explainer", "locate_features"]
+
+PERMUTATIONS = 16
+MAX_FEATURES = 2000  # time and memory per row grow with the square of the number of features
+
+
+@dataclass(frozen=True, eq=False)
+class Attributions:
+    """Feature attributions of N rows. Returned by `TrainedModel.explain`. Skipped rows are NaN.
+
+    Attributes:
+        features: The F feature names.
+        values: Attributions (N, F). Each row sums to the explained prediction minus `baseline`.
+        baseline: The prediction (N,) for the baseline row, of the class or target that each row explains.
+    """
+
+    features: tuple[str, ...]
+    values: Array
+    baseline: Array
+
+
+@dataclass(frozen=True, eq=False)
+class Explainer:
+    """Computes attributions for encoded rows. All rows use the same orders, so batching does not affect them.
+
+    Attributes:
+        features: Slice of an encoded row for each of the F features.
+        baseline: The encoded baseline row (1, width).
+        output: Index of the prediction to explain, or None for each row's most probable label.
+        ranks: For each of P orders, the step at which each feature leaves the baseline (P, F).
+    """
+
+    features: Mapping[str, slice]
+    baseline: Array
+    output: int | None
+    ranks: Array
+
+    @classmethod
+    def create(
+        cls,
+        scorer: Scorer,
+        baseline: Mapping[str, Any] | None = None,
+        target: Label | None = None,
+        permutations: int = PERMUTATIONS,
+    ) -> Explainer:
+        """Validate the arguments of `TrainedModel.explain`, or raise ConfigError."""
+        features, values = locate_features(scorer.data, "Attribution"), {} if baseline is None else dict(baseline)
+        if permutations < 1 or len(features) > MAX_FEATURES:
+            raise ConfigError(
+                f"Attribution needs permutations >= 1 and at most {MAX_FEATURES:,} features; got {permutations} and "
+                f"{len(features):,}."
+            )
+        for name in values:
+            if name not in features:
+                raise ConfigError(f"baseline names {name!r}, which is not a feature. {suggest(name, features)}")
+        encoded = _encode_baseline(scorer.data, list(features), values)
+        return cls(features, encoded, _find_output(scorer, target), _draw_ranks(len(features), permutations))
+
+    def explain(self, scorer: Scorer, x: Array) -> Array:
+        """Return (N, F + 1): the attributions of encoded rows (N, width), followed by the baseline prediction."""
+        count = len(self.features)
+        step, result = max(1, scorer.chunk_rows // (count + 1)), np.zeros((len(x), count + 1))
+        widths = [at.stop - at.start for at in self.features.values()]
+        for start in range(0, len(x), step):
+            rows, sums = x[start : start + step], result[start : start + step]
+            output = scorer.predict_encoded(rows).argmax(axis=1) if self.output is None else self.output
+            for rank in self.ranks:
+                from_row = np.repeat(rank, widths) < np.arange(count + 1)[:, None]  # (F + 1, width)
+                y = scorer.predict_encoded(np.where(from_row, rows[:, None], self.baseline).reshape(-1, x.shape[1]))
+                path = y.reshape(len(rows), count + 1, -1)[np.arange(len(rows)), :, output].astype(np.float64)
+                sums += np.column_stack([np.diff(path)[:, rank], path[:, 0]])
+        return result / len(self.ranks)
+
+
+def locate_features(info: DataInfo, purpose: str) -> dict[str, slice]:
+    """Map each feature name to its slice of an encoded row. `purpose` names the caller in the error for images."""
+    if isinstance(info.shape, Inputs):
+        return {part.name: at for part, at in info.shape.slices()}
+    names = info.spec.features
+    if len(info.shape) != 1:
+        raise ConfigError(f"{purpose} requires tabular or one-dimensional samples; got shape {tuple(info.shape)}.")
+    if len(names) != info.shape[0]:
+        names = tuple(f"{names[0]}[{i}]" for i in range(info.shape[0]))
+    return {name: slice(i, i + 1) for i, name in enumerate(names)}
+
+
+def _draw_ranks(features: int, permutations: int) -> Array:
+    """Return all orders if there are at most `permutations`, or else random orders paired with their reverses."""
+    if math.factorial(features) <= permutations:
+        return np.array(list(itertools.permutations(range(features))))
+    ranks = np.random.default_rng(0).random(((permutations + 1) // 2, features)).argsort()
+    return np.concatenate([ranks, features - 1 - ranks])[:permutations]
+
+
+def _find_output(scorer: Scorer, target: Label | None) -> int | None:
+    """Return the index of the prediction to explain, or None for each row's most probable label."""
+    width = math.prod(scorer.prediction_shape)
+    if target is None and (width == 1 or len(scorer.classes) == 2):
+        return width - 1
+    if target is None and scorer.probabilistic:
+        return None
+    names = scorer.output_labels[-width:]  # a single sigmoid output is the probability of the second class
+    for index, name in enumerate(names):
+        if target is not None and (name == target or str(name) == target):
+            return index
+    listed = ", ".join(map(repr, names[:10])) + (", ..." if len(names) > 10 else "")
+    raise ConfigError(f"The attribution target must be one of {listed}; got {target!r}.")
+
+
+def _encode_baseline(info: DataInfo, names: list[str], values: Mapping[str, Any]) -> Array:
+    """Encode the baseline row (1, width). Features that are not in `values` take a typical training value."""
+    fitted = info.preprocess
+    if isinstance(fitted, TableEncoder):
+        row = {feature: values.get(feature.column.name, _choose_typical(feature)) for feature in fitted.features}
+        return np.hstack([ColumnEncoder(info, feature).encode_batch([value]) for feature, value in row.items()])
+    means = np.zeros(len(names)) if fitted.mean is None else fitted.mean / fitted.scale
+    try:
+        x = np.asarray_chkfinite([[values.get(name, mean) for name, mean in zip(names, means, strict=True)]], float)
+    except (TypeError, ValueError) as e:
+        raise ConfigError(f"The baseline of this model must hold finite numbers; got {values}.") from e
+    return fitted(x)
+
+
+def _choose_typical(feature: Feature) -> Any:
+    """Return a number's imputation value or the most frequent category. Other features are missing (None)."""
+    if isinstance(feature, CategoryFeature) and feature.vocabulary and type(feature.column.kind) is Category:
+        return next(iter(feature.vocabulary.values[:1].to_pylist()), None)
+    return feature.fill if isinstance(feature, NumberFeature) else None

@@ -1,0 +1,68 @@
+"""Predicting on one dict gives the same bits and the same errors as the batch path."""
+
+from __future__ import annotations
+
+import pickle
+import subprocess
+import sys
+from datetime import date, datetime, timezone
+from decimal import Decimal
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from sparkdl.api.inference.single_row import RowEncoder
+from sparkdl.data import Categories, Category, Number
+from sparkdl.errors import DataError
+from tests.support.spark_processes import environment
+from tests.support.task_rows import fit_quickly, make_rows
+
+ROWS = make_rows(100).assign(when=pd.date_range("2024-01-01", periods=100, freq="31h"), constant=1.0)
+VALUES = [
+    *(None, np.nan, np.inf, pd.NA, 1, True, 1.0, -0.25, 1e9, 2**60, 2**70, np.float32(0.1), np.int64(3), Decimal(2)),
+    *("", "NA", " a ", "cafe\u0301", "new", "3", "2024-02-30", "2024-02-03", "2024-02-03 04:05:06.5", ["up", "new"]),
+    *(
+        "2024-02-03T04:05:06+02:00",
+        date(2024, 2, 3),
+        datetime(2024, 2, 3, 4),
+        datetime(2024, 2, 3, tzinfo=timezone.utc),
+    ),
+]
+COLUMNS = [
+    *(("x", Number(scale=scale)) for scale in ("bins", "standard", "quantile", "none")),
+    *((name, Category()) for name in ("shop", "size", "up")),
+    ("constant", Number(scale="bins")),
+    ("shop", Category(hash=8)),
+    ("tags", Categories(length=3)),
+    ("when", None),
+    ("x", None),
+]
+
+
+def predict_or_fail(model, rows):
+    try:
+        return model.predict(rows)
+    except DataError as error:
+        return str(error)
+
+
+@pytest.mark.parametrize(("name", "kind"), COLUMNS)
+def test_one_dict_equals_the_batch_path(name, kind):
+    data = {"features": [name, "big"], "columns": {name: kind} if kind else {}}
+    model = fit_quickly(ROWS, "amount", data, net={"name": "mlp", "hidden": [8]}, loss="mse", training={"epochs": 1})
+    typical = ROWS[name][:3].tolist()
+    assert RowEncoder(model.data).encode({name: typical[0], "big": 1}) is not None
+    for value in [*typical, *VALUES]:
+        row = {name: value, "big": 1}
+        expected = predict_or_fail(model, pd.DataFrame([row], dtype=object))
+        for _ in range(2):  # the second call may be cached
+            np.testing.assert_equal(predict_or_fail(model, row), expected, err_msg=repr(value))
+    assert "not in the data" in predict_or_fail(pickle.loads(pickle.dumps(model)), {"big": 1})
+
+
+def test_loading_and_predicting_do_not_import_pyspark(tmp_path):
+    fit_quickly(ROWS, "up", training={"epochs": 1}).save(tmp_path / "model")
+    code = "import sys, sparkdl; sparkdl.load('model').predict(dict(x=1, size=2, shop='a')); print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, env=environment(), timeout=120)
+    assert b"pyspark" not in modules.split()
