@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
@@ -33,8 +34,9 @@ BAG_DIM, BAG_DROPOUT, BAG_LR = 64, 0.6, 0.01
 FROZEN_HIDDEN, FROZEN_DROPOUT, FROZEN_LR = 512, 0.3, 3e-3
 UPDATES, MIN_EPOCHS, MAX_EPOCHS = 750, 3, 20  # the step budget, and the bounds of the epochs derived from it
 MIN_BATCH, MAX_BATCH, MIN_STEPS_PER_EPOCH = 16, 128, 30
+MANY_CLASSES = 64  # with fewer classes each output gets more updates, so the learning rate is reduced
 HOLDOUT = 0.05
-MIN_STOPPING_ROWS = 100  # fewer validation rows are too noisy to select an epoch
+MIN_STOPPING_ROWS = 30  # fewer validation rows are too noisy to select an epoch
 
 
 def refine_spec(
@@ -73,7 +75,7 @@ def apply_preset(recipe: TabularRecipe, info: DataInfo, chosen: Choices, known: 
         completed = recipe.complete(info, chosen)
         if chosen.optimizer is None and isinstance(completed.optimizer, Rule) and _list_column_layers(info):
             rates = {f"*{pattern}": rate for pattern, rate in completed.optimizer.rates.items()}  # now inside a Graph
-            rates = {"*_bag/E": BAG_LR / completed.optimizer.lr} | rates
+            rates = {"*_bag/E": BAG_LR * _scale_lr(info) / completed.optimizer.lr} | rates
             completed = completed._replace(optimizer=replace(completed.optimizer, rates=rates))
         return completed, recipe.net(info, known)
     tuned = _has_tuned(info.spec)
@@ -81,7 +83,7 @@ def apply_preset(recipe: TabularRecipe, info: DataInfo, chosen: Choices, known: 
     if tuned:
         chosen = finetune.complete(embed_columns(_build_shallow(info.shape, 1), info), info, chosen)
     else:
-        chosen = _complete(chosen, info.train_rows, FROZEN_LR if frozen else BAG_LR)
+        chosen = _complete(chosen, info, FROZEN_LR if frozen else BAG_LR)
     completed = recipe.complete(info, chosen)._replace(training=chosen.training)
     if tuned or info.valid_rows < MIN_STOPPING_ROWS:
         completed = completed._replace(callbacks=chosen.callbacks)
@@ -125,16 +127,21 @@ def _uses_text_preset(spec: DataSpec) -> bool:
     return _has_tuned(spec) or all(isinstance(kind, PretrainedKind | SparseVector) for kind in kinds)
 
 
-def _complete(chosen: Choices, rows: int, lr: float) -> Choices:
-    """Fill in Adam with cosine decay, and a batch size and number of epochs that suit `rows` training rows."""
-    training = chosen.training
+def _complete(chosen: Choices, info: DataInfo, lr: float) -> Choices:
+    """Fill in Adam with cosine decay, and a batch size and number of epochs that suit the data."""
+    training, rows = chosen.training, info.train_rows
     if isinstance(training.batch_size, DefaultInt):
         training = replace(training, batch_size=min(max(rows // MIN_STEPS_PER_EPOCH, MIN_BATCH), MAX_BATCH))
     if isinstance(training.epochs, DefaultInt):
         epochs = round(UPDATES * training.batch_size / rows)
         training = replace(training, epochs=min(max(epochs, MIN_EPOCHS), MAX_EPOCHS))
-    optimizer = chosen.optimizer or Adam(lr, rates={"*_bag/E": BAG_LR / lr})
+    optimizer = chosen.optimizer or Adam(lr * _scale_lr(info), rates={"*_bag/E": BAG_LR / lr})
     return chosen._replace(optimizer=optimizer, schedule=chosen.schedule or Cosine(), training=training)
+
+
+def _scale_lr(info: DataInfo) -> float:
+    """Return the learning rate factor for the number of classes. Regression counts as two."""
+    return math.sqrt(min(1.0, (2 if info.labels is None else len(info.labels.classes)) / MANY_CLASSES))
 
 
 def _build_shallow(in_shape: Shape, outputs: int, hidden: int = 0) -> nn.Layer:

@@ -19,7 +19,7 @@ from sparkdl.inputs import Bags, Input
 __all__ = ["EncoderFeature", "NgramFeature", "VectorFeature", "fit_variable_feature", "read_feature"]
 
 CHUNK_BYTES = 1 << 16  # text that is hashed at once; the temporary arrays are about 100 times larger
-VECTOR_SCALE = 0.4  # gives 20 word counts about the norm of a text's n-grams
+VECTOR_SCALE = 0.25  # gives 50 word counts about the norm of a text's n-grams
 
 
 @dataclass(frozen=True, eq=False)
