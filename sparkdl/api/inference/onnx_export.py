@@ -22,6 +22,7 @@ from sparkdl.nn import (
     for_inference,
     thaw,
 )
+from sparkdl.nn.losses.regression import MAX_LOG_MEAN, LogLinkLoss, Quantile
 from sparkdl.nn.onnx.common import Value
 from sparkdl.nn.onnx.emit_tabular import emit_tabular_input
 from sparkdl.nn.onnx.write import emit_network
@@ -47,7 +48,7 @@ def export_model(model: Model, params: Array, data: DataInfo, input_dtype: str =
         x = _emit_preprocess(w, data.preprocess, dtypes, data.shape)
     loss = model.loss.loss if isinstance(model.loss, MemberMean) else model.loss
     z = emit_network(w, *for_inference(*thaw(model, params)), x)
-    return w.model(_emit_link(w, model.loss, z), DOUBLE if isinstance(loss, Standardized) else FLOAT)
+    return w.model(_emit_link(w, model.loss, z), DOUBLE if isinstance(loss, Standardized | Quantile) else FLOAT)
 
 
 def describe_inputs(data: DataInfo, input_dtype: str = "auto") -> dict[str, Any]:
@@ -197,6 +198,11 @@ class _NumericColumn:
         return self.w.weight(f"{self.x.name}/constant_{len(self.w.weights)}", np.array(value, self.dtype), exact=True)
 
 
+def _emit_sort(w: Writer, x: Value) -> Value:
+    """Sort the last axis in ascending order."""
+    return w.outputs("TopK", [x.name, w.integers(x.shape[-1])], [(x.shape, x.order)] * 2, axis=-1, largest=0)[0]
+
+
 def _emit_link(w: Writer, loss: Loss, z: Value) -> Value:
     """Emit the equivalent of `Loss.link`, which turns network outputs into predictions."""
     if isinstance(loss, MemberMean):
@@ -211,6 +217,15 @@ def _emit_link(w: Writer, loss: Loss, z: Value) -> Value:
                 op, [y.name, w.weight(f"output/{op}", np.array(values).reshape(target_shape), exact=True)], z.shape
             )
         return y
+    if isinstance(loss, Quantile):
+        y = _emit_sort(w, w.node("Cast", [w.restore_order(z).name], z.shape, to=DOUBLE))
+        for op, constant in (("Mul", np.array(float(loss.std))), ("Add", np.add(loss.mean, loss.offsets or 0.0))):
+            y = w.node(op, [y.name, w.weight(f"output/{op}", np.asarray(constant), exact=True)], z.shape)
+        return _emit_sort(w, y)
+    if isinstance(loss, LogLinkLoss):
+        bounds = [w.weight(f"output/clip_{sign}", np.array(sign * MAX_LOG_MEAN)) for sign in (-1, 1)]
+        y = w.node("Exp", [w.node("Clip", [w.restore_order(z).name, *bounds], z.shape).name], z.shape)
+        return w.node("Mul", [y.name, w.weight("output/Mul", np.array(loss.scale))], z.shape)
     if isinstance(loss, SoftmaxCrossEntropy):
         return w.node("Softmax", [w.restore_order(z).name], z.shape, axis=-1)
     if isinstance(loss, BinaryCrossEntropy):
