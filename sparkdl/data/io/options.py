@@ -10,12 +10,15 @@ from typing import Any, NamedTuple
 
 from sparkdl.credentials import redact
 from sparkdl.data.io.values import translate_pattern
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, DataError
 
 TEXT_FORMATS = ("csv", "json")
 FORMAT_NAMES = {"csv": "csv", "tsv": "csv", "json": "json", "jsonl": "json", "ndjson": "json"}
 EXTENSIONS = {**FORMAT_NAMES, "tab": "csv", "psv": "csv", "parquet": "parquet", "orc": "orc", "avro": "avro"}
 COMPRESSIONS = {"gz": "gzip", "bz2": "bz2", "zst": "zstd"}
+# Names of files that accompany data.
+NEVER_DATA = r"(?i:(readme|licen[cs]e|notice)(\.(txt|rst|html))?|thumbs\.db|desktop\.ini|.*\.(md|crc))"
+DELTA_LOG = "_delta_log"
 OPTION_HELP = "Set reader options in DataFiles(path, options={...}), data.options or --option."
 
 # Option name, as in Spark where Spark has the option -> field of ReaderOptions.
@@ -184,3 +187,11 @@ def detect_format(paths: Iterable[str], requested: str | None = None) -> str | N
     formats = {EXTENSIONS.get(extension) for extension in extensions}
     known = next((name for name in ("parquet", "orc", "avro", *TEXT_FORMATS) if name in formats), None)
     return known or ("csv" if extensions == {"txt"} else None)
+
+
+def build_delta_error(path: str) -> DataError:
+    """Build the error for a Delta table that was about to be read as a folder of Parquet files."""
+    return DataError(
+        f"{path} is a Delta table, whose files include deleted rows. Read it with the deltalake package, or set the "
+        'format to "delta" on Spark with the Delta connector. To read all files anyway, set the format to "parquet".'
+    )

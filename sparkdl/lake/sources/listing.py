@@ -12,6 +12,7 @@ from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
 from sparkdl.backends.spark.hadoop_fs import HadoopFiles
+from sparkdl.data.io.options import DELTA_LOG, NEVER_DATA
 from sparkdl.data.spark.errors import SPARK_ERRORS, readable
 from sparkdl.data.spark.session import is_connect
 from sparkdl.errors import DataError
@@ -24,8 +25,7 @@ log = logging.getLogger(__name__)
 
 LISTING_ERRORS: tuple[type[Exception], ...] = (OSError, *SPARK_ERRORS)
 BINARY_FORMATS = ("parquet", "orc", "avro")
-STREAM_LOG, DELTA_LOG = "_spark_metadata", "_delta_log"
-NEVER_DATA = re.compile(r"(readme|licen[cs]e|notice)(\.(txt|rst|html))?|thumbs\.db|desktop\.ini|.*\.(md|crc)", re.I)
+STREAM_LOG = "_spark_metadata"
 DOCUMENT_SUFFIXES = (".txt", ".json", ".yaml", ".yml", ".html", ".pdf", ".log", ".sql", ".avsc")
 
 
@@ -89,7 +89,7 @@ def _list_with_spark(spark: SparkSession, path: str) -> list[LakeFile]:
 
 
 def _is_data(path: str, format: str) -> bool:
-    if any(map(_is_hidden, path.split("/"))) or NEVER_DATA.fullmatch(posixpath.basename(path)):
+    if any(map(_is_hidden, path.split("/"))) or re.fullmatch(NEVER_DATA, posixpath.basename(path)):
         return False
     if format in BINARY_FORMATS and path.lower().endswith(DOCUMENT_SUFFIXES):
         log.warning("Skipping %s, which is not a %s file", path, format)
