@@ -55,7 +55,8 @@ def select_hyperparameters(info: DataInfo) -> Hyperparameters:
         updates=500 if rows < FEW_ROWS else 800 if classes == 2 or wide else 1200,
         dim=4 if wide else 8,
         dropout=0.1 if classes else 0.0,
-        rates={f"{NUMBERS}/w": 2.0, f"{NUMBERS}/l": 5.0},
+        # A fast output bias learns the class frequencies. Otherwise the hidden units do, and die on a rare class.
+        rates={f"{NUMBERS}/w": 2.0, f"{NUMBERS}/l": 5.0, "member_dense_*/b": 10.0},
         weight_decay=0.1 * scale,
         beta2=0.95,
         max_epochs=30,
