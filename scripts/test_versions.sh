@@ -42,6 +42,7 @@ run_environment() { # NAME [PYTEST ARGUMENT...]
   # shellcheck disable=SC2046
   PATH=$venv/bin:$PATH PYTHONDONTWRITEBYTECODE='' "$venv/bin/python" -m pytest -q -m versions -o cache_dir="$venv/pytest" \
     -W ignore::pytest.PytestUnraisableExceptionWarning -W 'ignore:distutils Version' -W 'ignore:The distutils' \
+    -W ignore:is_datetime64tz_dtype -W ignore:is_categorical_dtype \
     $(grep -rl --include='test_*.py' 'mark\.versions' tests | sort) "$@"
 }
 

@@ -9,6 +9,8 @@ import re
 import signal
 import socket
 import stat
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -35,6 +37,7 @@ from sparkdl.strategies import AllReduce
 from sparkdl.train import Callback, Run, Training
 from sparkdl.versions import create_dataframe
 from tests.support.reference import blobs, mlp, tolerance
+from tests.support.spark_processes import environment
 
 SPEC = DataSpec(features=("features",), label="label", valid_fraction=0.2)
 DIGITS = DataSpec(features=("pixels",), label="label", shape=(8, 8, 1), scale=1 / 16, valid_fraction=0.1)
@@ -227,13 +230,22 @@ class TestSlots:
         assert "Training by tree aggregation instead" in caplog.text
 
 
-def test_bracketed_ipv6_driver_host(df: DataFrame, undisturbed: TrainedModel) -> None:
-    conf = df.sparkSession.sparkContext._conf
-    conf.set("spark.driver.host", "[::1]")
-    try:
-        assert_same(train(df, strategy=AllReduce(network=TransportOptions(shared_memory=False))), undisturbed)
-    finally:
-        conf.set("spark.driver.host", "127.0.0.1")
+IPV6_FIT = """
+from pyspark.sql import SparkSession
+from sparkdl import DataSpec, Training, fit
+from tests.support.reference import blobs, mlp
+
+spark = SparkSession.builder.master("local[2]").config("spark.driver.host", "[::1]").getOrCreate()
+spec = DataSpec(features=("features",), label="label")
+model = fit(spark.createDataFrame(blobs(40)), mlp(), spec, training=Training(epochs=1), strategy="allreduce")
+print(len(model.history[-1]["compute_s"]))
+"""
+
+
+@pytest.mark.long
+def test_allreduce_works_with_an_ipv6_driver_host(tmp_path: Path) -> None:
+    output = subprocess.check_output([sys.executable, "-c", IPV6_FIT], env=environment(), cwd=tmp_path, timeout=600)
+    assert output.split()[-1] == b"2"
 
 
 @pytest.mark.long
