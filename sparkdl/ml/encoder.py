@@ -36,7 +36,7 @@ __all__ = ["PretrainedEncoder"]
 
 ENCODER_FILE, CHECKSUM_FILE = "encoder.safetensors", "checksum.json"
 LOAD_PARAMS = ("encoder", "revision", "maxLength", "imageSize", "int8")
-INPUT_TYPES = {"text": T.StringType, "image": T.BinaryType}
+INPUT_TYPES: dict[str, type[T.DataType]] = {"text": T.StringType, "image": T.BinaryType}
 
 
 class PretrainedEncoder(Transformer, HasInputCol, HasOutputCol, MLWritable, MLReadable[Any]):

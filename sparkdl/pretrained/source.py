@@ -96,7 +96,7 @@ class ModelSource:
 
     def _parse_weights(self, filename: str, data: bytes) -> dict[str, Array]:
         try:
-            entries = deserialize(data)
+            entries = deserialize(data)  # type: ignore[no-untyped-call]
         except SafetensorError as e:
             raise self._damage_error(filename, e) from e
         tensors = dict[str, Array]()

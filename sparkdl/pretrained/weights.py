@@ -49,7 +49,7 @@ def to_transformers(weights: Mapping[str, Array], links: Iterable[TensorLink]) -
 
 def merge_adapters(weights: Mapping[str, Array]) -> dict[str, Array]:
     """Return float32 parameters in which each LoRA adapter is added to its weight matrix and removed."""
-    merged = {name: np.asarray(value, np.float32) for name, value in weights.items()}
+    merged: dict[str, Array] = {name: np.asarray(value, np.float32) for name, value in weights.items()}
     for path in [name.removesuffix("lora_A") for name in merged if name.endswith("/lora_A")]:
         merged[f"{path}W"] = merged[f"{path}W"] + LORA_SCALE * merged.pop(f"{path}lora_A") @ merged.pop(f"{path}lora_B")
     return merged

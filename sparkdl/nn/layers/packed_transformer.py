@@ -141,7 +141,7 @@ class PackedTransformer(Layer):
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Array, list[_Chunk]]]:
         self._max_tokens(x.shape[1:])
         y = np.zeros((len(x), self.width), p["norm"]["gamma"].dtype)
-        lengths, chunks, budget = self._count_tokens(x), [], ACTIVATION_BYTES // y.itemsize
+        lengths, chunks, budget = self._count_tokens(x), list[_Chunk](), ACTIVATION_BYTES // y.itemsize
         for rows in _split_by_length(lengths):
             per_token = 8 * self.width + 3 * self.hidden + self.heads * lengths[rows]
             budget -= self.depth * int(per_token @ lengths[rows])

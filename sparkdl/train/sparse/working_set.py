@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from functools import cached_property, reduce
+from dataclasses import dataclass, replace
+from functools import cached_property, partial, reduce
 from itertools import pairwise
 
 import numpy as np
@@ -28,6 +28,8 @@ from sparkdl.train.step.vector import StepVector
 from sparkdl.train.update import OwnSlice, StepSums, apply_update
 
 __all__ = ["WorkingSet"]
+
+MAX_GATHERED = 2_000_000  # with more dense parameters, copying them costs more than one optimizer call per table
 
 
 @dataclass(frozen=True, eq=False)
@@ -112,6 +114,9 @@ class WorkingSet:
         """
         params, slots = run.params, run.opt_state
         own = OwnSlice(slice(0, self.layout.num_trainable), self.layout.trainable_segments, length)
+        dense = sum(place.stop - place.start for place in self._dense_slices)
+        if dense > MAX_GATHERED and not sums.buffers.size:
+            return apply_update(task, run, sums, own=replace(own, step=partial(self._step_in_place, task, run)))
         run.params = self.take(params) if taken is None else taken
         run.opt_state = {name: slot if name == "t" else self.take(slot) for name, slot in slots.items()}  # t is a count
         try:
@@ -121,6 +126,22 @@ class WorkingSet:
             for name in slots.keys() - {"t"}:
                 self.put(run.opt_state[name], slots[name])
             run.params, run.opt_state = params, slots
+
+    def _step_in_place(self, task: Task, run: Run, mean: Array, lr: float) -> None:
+        """Run the optimizer on each dense range and each embedding table in turn, copying only embedding rows."""
+        slots = {name: slot for name, slot in run.opt_state.items() if name != "t"}
+        for local, full, rows in self._copy_plan:
+            views = [_view(vec, full) for vec in (run.params, *slots.values())]
+            pieces = views if rows is None else [view[rows] for view in views]
+            params, *moments = (piece.reshape(-1) for piece in pieces)
+            state = dict(zip(slots, moments, strict=True), t=run.opt_state["t"].copy())
+            inside = [s for s in self.layout.segments if local.start <= s.start < local.stop]
+            segments = [s._replace(start=s.start - local.start, stop=s.stop - local.start) for s in inside]
+            task.optimizer.step(params, mean[local.start : local.stop], state, lr, segments)
+            if rows is not None:
+                for view, piece in zip(views, pieces, strict=True):
+                    view[rows] = piece
+        run.opt_state["t"] += 1
 
     def common(self, vec: Array) -> Array:
         """Copy the dense entries of a working-set vector, including any values after the parameters."""
