@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -21,7 +22,17 @@ from sparkdl.data.io import decoding
 from sparkdl.data.io.arrow import plain, wider
 from sparkdl.data.io.hive_partitions import parse_partitions, partition_types
 from sparkdl.data.io.normalize import normalize_layout
-from sparkdl.data.io.options import COMPRESSIONS, OPTION_FIELDS, TEXT_FORMATS, DataFiles, ReaderChoices, detect_format
+from sparkdl.data.io.options import (
+    COMPRESSIONS,
+    DELTA_LOG,
+    NEVER_DATA,
+    OPTION_FIELDS,
+    TEXT_FORMATS,
+    DataFiles,
+    ReaderChoices,
+    build_delta_error,
+    detect_format,
+)
 from sparkdl.data.io.text_table import ScanResult, Split, TextReader
 from sparkdl.data.schema import check_columns
 from sparkdl.data.spec import DataSpec
@@ -137,7 +148,7 @@ def open_files(
         ConfigError: If the format or a reader option is invalid or needs Spark.
     """
     source = path if isinstance(path, DataFiles) else DataFiles(path)
-    files = _list_files(os.fspath(source))
+    files = _list_files(os.fspath(source), source.format)
     file_format = detect_format([file.path for file in files], source.format) or "parquet"
     choices = None if like is None else like.choices
     reader = TextReader(
@@ -153,7 +164,7 @@ def open_files(
 def find_format(path: str | os.PathLike[str]) -> str:
     """Return the format in which `open_files` would read a path, without opening any file."""
     declared = path.format if isinstance(path, DataFiles) else None
-    return detect_format([file.path for file in _list_files(os.fspath(path))], declared) or "parquet"
+    return detect_format([file.path for file in _list_files(os.fspath(path), declared)], declared) or "parquet"
 
 
 def _check_supported(reader: TextReader, options: Mapping[str, object]) -> None:
@@ -237,7 +248,7 @@ def existing(path: str | os.PathLike[str]) -> Path:
     return Path(path)
 
 
-def _list_files(path: str) -> list[_File]:
+def _list_files(path: str, declared_format: str | None) -> list[_File]:
     """List the files at a path in sorted order, without those that Spark ignores, such as `_SUCCESS`."""
     name = redact(path).rstrip("/")
     filesystem, root = arrow_filesystem(path)
@@ -253,10 +264,12 @@ def _list_files(path: str) -> list[_File]:
     relative = sorted(
         (entry.path[len(root) :].lstrip("/").split("/"), entry.path) for entry in entries if entry.is_file
     )
+    if declared_format is None and any(parts[0] == DELTA_LOG for parts, _ in relative):
+        raise build_delta_error(name)
     files = [
         _File("/".join([name, *parts]), filesystem, full_path, parse_partitions(parts[:-1]))
         for parts, full_path in relative
-        if not any(map(_is_hidden, parts))
+        if not any(map(_is_hidden, parts)) and not re.fullmatch(NEVER_DATA, parts[-1])
     ]
     if not files:
         raise DataError(f"{name} is a folder without files. Check the data path.")

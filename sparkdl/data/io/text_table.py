@@ -76,6 +76,7 @@ class TextReader:
         text: Collection[str] = (),
     ) -> None:
         known = like or (ReaderChoices() if info is None else ReaderChoices(info.csv, info.detected))
+        scoring = spec is None
         spec = spec or (None if info is None else info.spec)
         inherited = known.options if known.detected.get("format", "csv") == file_format else {}
         self.format, self.columns, self.all_options = file_format, columns, merge_options(inherited, options)
@@ -89,6 +90,8 @@ class TextReader:
         self._known_sep: str = known.detected.get("sep") or self._hints.sep or ","
         self._known_formats: Mapping[str, str] = known.detected.get("columns", {})
         roles: dict[str, Role] = {} if spec is None else assign_roles(spec, info)
+        if scoring:  # keys are only copied to the output, so they keep their leading zeros
+            roles = {name: role for name, role in roles.items() if role != "unused"}
         was_text = [name for name, each in self._known_formats.items() if each == TEXT]
         roles |= dict.fromkeys([*text, *(name for name in was_text if roles.get(name) in ("any", "code"))], "text")
         self.text_columns = tuple(name for name, role in roles.items() if role == "text")
@@ -131,8 +134,11 @@ class TextReader:
         """Scan all files and choose the column types. Raises DataError for malformed or ambiguous files."""
         finished: list[ScanResult] = []
         pending: dict[str, Layout] | None = None
+        warnings: dict[str, set[str]] = {}
         while pending is None or pending:
             results = sorted(scan(pending), key=lambda result: (result.state.path, result.layout.escape))
+            for result in results:  # only a file's first scan detects its layout and warns about it
+                result.state.warnings |= warnings.setdefault(result.state.path, result.state.warnings)
             pending = {result.state.path: result.layout for result in results if result.rescan}
             finished += [result for result in results if result.state.path not in pending]
             if message := next((result.error for result in finished if result.error), None):
