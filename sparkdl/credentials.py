@@ -12,7 +12,7 @@ MASK = "***"
 MIN_SECRET_LENGTH = 6  # shorter values would also match ordinary words in messages
 
 _SECRET_NAME = re.compile(
-    r"secret|passw|pwd|passphrase|token|credential|authorization|cookie|signature|connection.?string"
+    r"secret|passw|pwd|passphrase|token|credential|authorization|cookie|signature|connection.?string|odbc_connect"
     r"|(access|account|api|private|master|encryption|customer|sse).?key|(^|[._-])(sas|sig|key)($|[._-])",
     re.IGNORECASE,
 )
@@ -21,6 +21,8 @@ _PUBLIC_NAME = re.compile(r"skip.signature|kms.key.id|bucket.key|[._-](file|path
 _URL = re.compile(r"(?<=\w)://[^\s\"<>]+")
 _URL_PASSWORD = re.compile(r"^(://[^/:\[]*:)(?!\d+[/;?])([^?]+|[^/]+)(?=@)")
 _URL_PARAMETER = re.compile(r"([?&;]([\w.-]+)=)([^&;']+)")
+_CONNECTION_SECRET = re.compile(r"(; ?(?:pwd|password|accountkey)=)(\{[^}]*\}|[^;\s\"']+)", re.I)  # ODBC and Azure
+_LOGIN_SECRET = re.compile(r"(https?://|jdbc:oracle:\w+:\w+/)(?!\.+@)([^\s/:@?]+)(?=@)")  # token or password
 _ASSIGNMENT = re.compile(r"""(?<![\w.-])([\w.-]+)(["']?\s*=\s*|["']:\s*)("[^"]*"|'[^']*'|[^\s,{}]+)""")
 _OPTION_SCOPE = re.compile(r"options\b|\b(spark|fs)\.")
 
@@ -56,6 +58,8 @@ def redact(value: Any, key: str = "") -> Any:
     if not isinstance(value, str):
         return value
     text = _URL.sub(_mask_url, value)
+    text = _CONNECTION_SECRET.sub(lambda match: match[1] + _mask(match[2]), text)
+    text = _LOGIN_SECRET.sub(lambda match: match[1] + _mask(match[2]), text)
     scope = _OPTION_SCOPE.search(text)
     return text if scope is None else text[: scope.start()] + _ASSIGNMENT.sub(_mask_assignment, text[scope.start() :])
 

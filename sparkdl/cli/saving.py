@@ -18,7 +18,7 @@ from sparkdl.config import OutputConfig
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.nn.codec import encode
 from sparkdl.train import Task
-from sparkdl.train.checkpoint.model_io import model_exists
+from sparkdl.train.checkpoint.model_io import FILES, model_exists
 
 __all__ = ["check_model", "check_output", "find_legacy_metrics", "save", "save_report"]
 
@@ -29,7 +29,15 @@ METRICS = "metrics.json"
 
 
 def check_output(output: OutputConfig) -> None:
-    """Raise ConfigError if the model or metrics file exists and output.overwrite is false."""
+    """Raise ConfigError if the model or metrics file exists and output.overwrite is false.
+
+    A path that holds something other than a model is never overwritten.
+    """
+    if output.model is not None and _holds_other_files(output.model, output):
+        raise ConfigError(
+            f"output.model: {output.model} exists and is not a model, so saving there would delete other files. "
+            "Choose another path."
+        )
     existing = {
         "model": output.model is not None and model_exists(files_at(output.model), output.model),
         "metrics": output.metrics is not None and files_at(output.metrics).exists(output.metrics),
@@ -38,6 +46,15 @@ def check_output(output: OutputConfig) -> None:
         if exists and not output.overwrite:
             path = getattr(output, name)
             raise ConfigError(f"output.{name}: {path} exists. Choose another path, or set output.overwrite = true.")
+
+
+def _holds_other_files(path: str, output: OutputConfig) -> bool:
+    try:
+        names = {name for name in files_at(path).listdir(path) if not name.startswith(".")}
+    except OSError:
+        return files_at(path).exists(path)
+    own = {posixpath.basename(file) for file in (output.history, output.metrics, METRICS, REPORT) if file}
+    return names.isdisjoint(FILES) and not names <= own
 
 
 def check_model(task: Task, path: str) -> None:

@@ -64,7 +64,7 @@ class DataConfig:
     valid: Path | None = None
     test: Path | None = None
     format: str | None = None
-    options: Mapping[str, bool | int | float | str] = field(default_factory=dict)
+    options: Mapping[str, bool | int | float | str] = field(default_factory=dict, repr=False)
     classes: tuple[int | str, ...] | None = None
     synthetic: Count | None = None
 
@@ -174,7 +174,7 @@ class TrackingConfig:
         tensorboard: TensorBoard log directory. Each run gets a subdirectory.
     """
 
-    mlflow: str | None = None
+    mlflow: str | None = field(default=None, repr=False)  # may contain a password
     experiment: str = "sparkdl"
     register: str | None = None
     tensorboard: Path | None = None

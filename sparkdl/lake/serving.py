@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import zlib
 from collections.abc import Mapping
 from contextlib import closing
 from typing import Any, Literal
@@ -22,7 +23,7 @@ from sparkdl.lake.delta_output import DeltaOutput
 from sparkdl.lake.partitions.values import normalize_value
 from sparkdl.lake.registry.store import Registry
 from sparkdl.lake.sources import open_source
-from sparkdl.storage.filesystems import is_remote
+from sparkdl.storage.filesystems import is_remote, is_within
 
 __all__ = ["ServedModel", "score_partition"]
 
@@ -46,6 +47,7 @@ class ServedModel:
     def __init__(self, registry: Registry, int8: bool = False, tolerant: bool = False) -> None:
         self.registry, self.int8, self.tolerant = registry, int8, tolerant
         self._loaded: tuple[str, TrainedModel] | None = None
+        self._about: Mapping[str, Any] = {}  # a recreated registry reuses version names
 
     def current(self) -> tuple[str, TrainedModel]:
         """Load the production version, unless it is already loaded.
@@ -59,10 +61,11 @@ class ServedModel:
         version = self.registry.current()
         if version is None:
             raise ConfigError(f"{self.registry.root} has no production version. Run retraining first.")
-        if self._loaded is None or self._loaded[0] != version.name:
+        if self._loaded is None or (self._loaded[0], self._about) != (version.name, version.about):
             model = load(version.model)
             model = model.quantized() if self.int8 else model
             self._loaded = version.name, model.tolerant() if self.tolerant else model
+            self._about = version.about
             log.info("scoring with version %s of %s", version.name, self.registry.root)
         return self._loaded
 
@@ -111,10 +114,12 @@ def score_partition(
 
     Raises:
         DataError: If the partition is missing or empty, or its rows violate a constraint of the Delta table.
-        ConfigError: If no version is in production, or the Delta table cannot be written.
+        ConfigError: If no version is in production, `out` is the lake, or the Delta table cannot be written.
     """
     version, model = served.current()
     config = _restore_lake_config(served.registry.version(version).about["config"]["lake"], lake, lake_options or {})
+    if config.path is not None and is_within(str(out), config.path) and is_within(config.path, str(out)):
+        raise ConfigError(f"{out} is the lake itself, whose rows would be replaced. Choose another output path.")
     spark, value = spark or SparkSession.builder.getOrCreate(), normalize_value(str(as_of), config.type, "as_of")
     with closing(open_source(spark, config, info=model.data)) as source:
         manifest = source.manifest(value)
@@ -122,7 +127,8 @@ def score_partition(
         if digest is None:
             latest = f" The latest before it is {manifest.values[-1]}." if manifest.values else ""
             raise DataError(f"The lake has no partition {value}.{latest}")
-        inputs = f"{version}{served.int8 * ' int8'} {config.path or config.table} {digest}"
+        weights = zlib.crc32(model.params.tobytes())  # a recreated registry reuses version names
+        inputs = f"{version} {weights}{served.int8 * ' int8'} {config.path or config.table} {digest}"
         table = DeltaOutput(str(out), config.partition, value, f"sparkdl {served.registry.name}", inputs, options or {})
         if form == "delta" and table.is_up_to_date():
             return version, None

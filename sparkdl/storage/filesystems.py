@@ -18,7 +18,7 @@ from sparkdl.storage.object_store import ObjectFiles
 if TYPE_CHECKING:
     from pyarrow.fs import FileSystem
 
-__all__ = ["OBJECT_SCHEMES", "S3_SCHEMES", "arrow_filesystem", "is_remote", "open_files"]
+__all__ = ["OBJECT_SCHEMES", "S3_SCHEMES", "arrow_filesystem", "is_remote", "is_within", "open_files"]
 
 S3_SCHEMES = ("s3", "s3a", "s3n")
 OBJECT_SCHEMES = (*S3_SCHEMES, "gs", "abfs", "abfss")
@@ -31,6 +31,17 @@ _ROOT = re.compile(r"(?!file:)([A-Za-z][\w+.-]*):(?://([^/]*)|(?=/))")
 def is_remote(path: str) -> bool:
     """Return whether a path is a URL with a scheme other than `file:`."""
     return _ROOT.match(path) is not None
+
+
+def is_within(path: str, folder: str) -> bool:
+    """Return whether a local path or URL is `folder` itself or lies below it."""
+
+    def normalize(location: str) -> str:
+        if is_remote(location):
+            return re.sub(r"^s3[an]:", "s3:", location).rstrip("/") + "/"
+        return os.path.join(os.path.realpath(to_local_path(location)), "")
+
+    return normalize(path).startswith(normalize(folder))
 
 
 def open_files(path: str, options: Mapping[str, str] | None = None) -> Files:

@@ -49,6 +49,7 @@ VARIANTS = {
     "header-spelling.csv": to_csv(FRAME.rename(columns=lambda name: f" {name.upper()} ")),
     "padded-labels.csv": CSV.replace(b"fine", b" fine "),
     "title.csv": b"Report 2024\n\nDetails,,,,\n" + CSV,
+    "appended.csv": to_csv(FRAME[:9]) + to_csv(FRAME[9:]),
     "sep-line.csv": b"sep=;\n" + to_csv(sep=";"),
     "empty-rows.csv": CSV + b"\n  \n,,,,\n",
     "trailing-separator.csv": to_csv(FRAME.assign(**{"": None})),
@@ -71,6 +72,7 @@ REJECTED = {
     "sheet.csv": (b"PK\x03\x04\x14\x00", "is a spreadsheet"),
     "empty.csv": (b"", "is empty"),
     "broken.jsonl": (b'{"a": 1}\n{"a": 2,}\n', r"broken\.jsonl, line 2: invalid JSON"),
+    "columns.json": (FRAME.to_json().encode(), 'one per column.*orient="records"'),
     "null.jsonl": (b'null\n{"a": 1}\n', "line 1: .*must be an object"),
     "deep.jsonl": (b'{"a":' + b"[" * 50_000 + b"]" * 50_000 + b"}\n", "line 1: .*nest"),
 }

@@ -1,5 +1,6 @@
 """Table maintenance is not new data, and rows that contradict the manifest are never trained on."""
 
+import shutil
 from hashlib import blake2b
 
 import pyarrow as pa
@@ -7,11 +8,12 @@ import pyarrow.parquet as pq
 import pytest
 
 from sparkdl.config import from_dict
-from sparkdl.errors import DataError
+from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake import Registry, ServedModel, retrain, score_partition
 from sparkdl.lake.partitions.dataset import LakeTable
 from sparkdl.lake.partitions.manifest import Manifest
-from tests.support.lakes import ROWS, TABLES, day
+from sparkdl.lake.sources.files import FileSource
+from tests.support.lakes import ROWS, TABLES, Tables, day, run_night
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("spark")]
 
@@ -112,3 +114,24 @@ def test_text_lake_keeps_the_model_column_types_across_runs(spark, tmp_path, for
     assert "z has unseen values in 50.0% of the rows: 7." in retrain(config, "3").record["checks"]["warnings"]
     score_partition(ServedModel(Registry.at(config.registry.path, "blobs")), "3", str(tmp_path / "out"))
     assert {row.z for row in spark.read.parquet(str(tmp_path / "out")).collect()} == {"007", "7"}
+
+
+def test_parquet_rows_are_verified_against_the_footers(tmp_path, monkeypatch):
+    pq.write_to_dataset(make_rows(), tmp_path / "lake", ["day"])
+    read = FileSource.read
+    monkeypatch.setattr(FileSource, "read", lambda *args, **kwargs: read(*args, **kwargs).where("day != 3 OR x > 0"))
+    with pytest.raises(DataError, match=f"rows from partition 3, but the lake's manifest lists {ROWS}"):
+        retrain(make_config(tmp_path), "3")
+
+
+def test_scoring_notices_a_recreated_registry_and_spares_the_lake(tmp_path):
+    pytest.importorskip("deltalake")
+    pq.write_to_dataset(make_rows(), tmp_path / "lake", ["day"])
+    config = make_config(tmp_path)
+    served = ServedModel(Registry.at(config.registry.path, "blobs"))
+    for as_of in (3, 4):
+        shutil.rmtree(config.registry.path, ignore_errors=True)
+        run_night(config, Registry.at(config.registry.path, "blobs"), Tables({n: day(n) for n in range(1, 5)}), as_of)
+        assert score_partition(served, "5", str(tmp_path / "out"), form="delta") == ("000001", ROWS)
+    with pytest.raises(ConfigError, match="is the lake itself"):
+        score_partition(served, "5", f"{tmp_path}/lake/")

@@ -144,3 +144,14 @@ def test_data_text_keeps_leading_zeros_in_csv_columns_and_parquet_folders(spark,
     (tmp_path / "a.csv").write_text("zip,y\n01067,1\n")
     read_files(spark, tmp_path / "a.csv", spec=spec).write.partitionBy("zip").parquet(str(tmp_path / "table"))
     assert to_arrow(read_files(spark, tmp_path / "table", spec=spec)).to_pylist() == [{"zip": "01067", "y": 1}]
+
+
+@pytest.mark.long
+def test_readme_and_deleted_delta_rows_are_not_data(spark, tmp_path):
+    (tmp_path / "a.csv").write_bytes(VARIANTS["appended.csv"])
+    (tmp_path / "README.md").write_text("# Sales\nExported daily\n")
+    assert to_arrow(read_files(spark, tmp_path, spec=SPEC)).to_pylist() == ROWS
+    pytest.importorskip("deltalake").write_deltalake(tmp_path / "delta", pa.table({"x": [1]}))
+    with pytest.raises(DataError, match="is a Delta table"):
+        read_files(spark, tmp_path / "delta")
+    assert read_files(spark, tmp_path / "delta/*.parquet").columns == ["x"]

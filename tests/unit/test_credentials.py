@@ -2,6 +2,7 @@
 
 import pytest
 
+from sparkdl.config import from_dict
 from sparkdl.credentials import redact, redact_text
 
 
@@ -41,3 +42,15 @@ def test_ordinary_settings_are_unchanged():
         },
     }
     assert redact(config) == config
+
+
+@pytest.mark.parametrize(
+    "text", ["https://{}@db/x", "jdbc:oracle:thin:me/{}@db:1521", "mssql:///?odbc_connect={}", "Server=db;Pwd={};a=b"]
+)
+def test_tokens_and_connection_strings_are_masked(text):
+    assert redact(text.format("t0ken%3D")) == text.format("***")
+
+
+def test_printed_configuration_has_no_credentials():
+    data = {"train": "rows", "features": ["x"], "label": "y", "options": {"password": "s3cret-1"}}
+    assert "s3cret" not in repr(from_dict({"data": data, "tracking": {"mlflow": "postgresql://me:s3cret-2@db/x"}}))

@@ -25,6 +25,8 @@ from sparkdl.cli.command import (
     session,
 )
 from sparkdl.cli.predicting import Output, read_for, write
+from sparkdl.errors import ConfigError
+from sparkdl.storage.filesystems import is_within
 
 log = logging.getLogger(__name__)
 
@@ -57,6 +59,10 @@ def _add_file_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--probability", default="probability", metavar="NAME", help="name of the probability column; '' omits it"
     )
+    parser.add_argument("--top-k", type=int, default=0, metavar="K", help="add the K most probable labels")
+    parser.add_argument("--attributions", action="store_true", help="add each feature's contribution to the prediction")
+    parser.add_argument("--target", metavar="NAME", help="class, tag, label or quantile that --attributions explains")
+    add_mapping_option(parser, "--baseline", "feature value of the row that --attributions compares with")
     parser.add_argument("--output-format", metavar="FORMAT", help="write a folder in this format (default: parquet)")
     parser.add_argument("--partition-by", type=parse_columns, default=(), metavar="A,B", help="partition columns")
     parser.add_argument(
@@ -84,6 +90,10 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _score_files(args: argparse.Namespace) -> str:
+    in_place = is_within(args.out, args.data)  # the output then holds the input rows
+    for source in (args.model,) if in_place or args.partition_by else (args.model, args.data):
+        if is_within(source, args.out):
+            raise ConfigError(f"Writing to {args.out} would delete {source}. Choose another output path.")
     spark = session("sparkdl predict", args.master)
     inferred = None if args.output_format else FILE_FORMATS.get(posixpath.splitext(args.out)[1].lower())
     output = Output(
@@ -100,7 +110,15 @@ def _score_files(args: argparse.Namespace) -> str:
     model = model.quantized() if args.int8 else model
     model = model.tolerant() if args.skip_invalid else model
     rows = read_for(model.data, spark, args.data, args.format, args.option)
-    scored = model.transform(rows, args.prediction, args.probability)
+    scored = model.transform(
+        rows,
+        args.prediction,
+        args.probability,
+        top_k=args.top_k,
+        attributions="attributions" if args.attributions else "",
+        baseline=args.baseline,
+        target=args.target,
+    )
     for column, fraction in model.measure_unseen(rows).items():
         if fraction:
             log.warning(

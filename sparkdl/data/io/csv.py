@@ -16,12 +16,14 @@ import pyarrow.compute as pc
 from pyarrow import csv
 
 from sparkdl.data.io.decoding import Layout, ReadState, check_record_size, count_lines
+from sparkdl.data.io.inference import MISSING_MARKERS, PLACEHOLDERS
 from sparkdl.data.io.normalize import NUMBER, normalize_string
 from sparkdl.data.io.options import OPTION_HELP, ReaderOptions
 from sparkdl.errors import DataError
 
 SEPARATORS = (",", ";", "\t", "|")
 HEAD_ROWS = 50  # examined to find the separator and the header
+MIN_ROWS_BELOW_UNITS = 5  # fewer do not show that a column is numeric
 HEAD_FIELDS = 5000  # wide files are judged on fewer rows
 
 Row = tuple[list[str], int]  # the fields, and the byte offset of the row's end
@@ -61,6 +63,11 @@ def detect_csv_layout(
     body = [row for row, _ in rows[index + 1 :]]
     if body and all(len(row) == len(fields) + 1 and not row[-1] for row in body):  # only data rows end in a separator
         fields = [*fields, ""]
+    if options.header and (units := _find_units(body)):
+        state.warnings.add(
+            f"seems to have a row of units or a second header under its header ({', '.join(map(repr, units[:3]))}), "
+            "which is read as data. Remove that row."
+        )
     names = _name_columns(fields if options.header else [""] * len(fields), expected, state.path)
     return replace(layout, sep=sep, names=names, skip_lines=count_lines(head[: end if options.header else start]))
 
@@ -103,6 +110,17 @@ def _find_header(rows: Sequence[Row], wanted: set[str]) -> int:
     index = next(i for i, (row, _) in enumerate(rows) if 2 * (filled[i] + (not row[0])) > fullest)
     is_data = any(re.match(NUMBER, cell) for cell in rows[index][0])  # then a sparse row above it is the header
     return index - 1 if index and is_data and len(rows[index - 1][0]) == width else index
+
+
+def _find_units(body: Sequence[list[str]]) -> list[str]:
+    """Return the words of the first row, if it has no number in any column that is numeric in the other rows."""
+
+    def is_number(cell: str) -> bool:
+        return re.match(NUMBER, cell.strip().replace(",", "")) is not None
+
+    columns = zip(*body, strict=False) if len(body) > MIN_ROWS_BELOW_UNITS else ()
+    cells = [first.strip() for first, *rest in columns if any(rest) and all(map(is_number, filter(None, rest)))]
+    return [] if any(map(is_number, cells)) else [c for c in cells if c not in (*MISSING_MARKERS, *PLACEHOLDERS)]
 
 
 def _name_columns(fields: Sequence[str], expected: Collection[str], path: str) -> tuple[str, ...]:
@@ -153,7 +171,7 @@ class CsvParser:
                 block = block[start:]
             block, rest = self._take_records(block)
             if block and self._layout.names:
-                yield from self._split_fields(block).to_batches()
+                yield from self._drop_headers(self._split_fields(block)).to_batches()
             state.line += count_lines(block)
             check_record_size(len(rest), state)
         if rest:
@@ -224,3 +242,16 @@ class CsvParser:
         if marker := options.null_value:
             table = pa.table([pc.if_else(pc.equal(c, marker), None, c) for c in table.columns], schema=table.schema)
         return table
+
+    def _drop_headers(self, table: pa.Table) -> pa.Table:
+        """Remove rows that repeat the header, as left by concatenating files or appending to one."""
+        names = [name for name in self._layout.names if not re.fullmatch(r"_c\d+", name)]
+        if len(names) < 2:
+            return table
+        is_header = pa.scalar(True)
+        for name in names:
+            is_header = pc.and_(is_header, pc.is_in(table[name], pa.array([name, f"\ufeff{name}"])))
+            if not pc.any(is_header).as_py():
+                return table
+        self._state.warnings.add("repeats its header among the data. Those rows were skipped.")
+        return table.filter(pc.invert(is_header))

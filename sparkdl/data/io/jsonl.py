@@ -39,11 +39,20 @@ class JsonParser:
             return
         for block in blocks:
             if (table := _read_with_arrow(block)) is not None:
+                self._reject_column_layout(table)
                 yield from table.to_batches()
             else:
                 lines = enumerate(block.splitlines())
                 yield from self._build_batches([row for i, line in lines for row in self._load_objects(line, i)])
             self._state.line += count_lines(block)
+
+    def _reject_column_layout(self, table: pa.Table) -> None:
+        """Raise DataError for the default output of pandas' `to_json`, which would be one row of huge structs."""
+        if table.num_rows == 1 and table.num_columns > 1 and all(map(_has_numbered_fields, table.schema.types)):
+            raise DataError(
+                f"{self._state.path} must have one JSON object per row, but has one per column. With pandas, write it "
+                'with to_json(orient="records", lines=True, date_format="iso").'
+            )
 
     def _load_objects(self, text: bytes, line_offset: int) -> list[dict[str, Any]]:
         """Parse one object or an array of objects."""
@@ -80,6 +89,10 @@ class JsonParser:
             yield pa.RecordBatch.from_arrays(columns, schema=pa.schema(fields))
         elif rows:
             yield pa.RecordBatch.from_struct_array(pa.array(rows, pa.struct([])))
+
+
+def _has_numbered_fields(arrow_type: pa.DataType) -> bool:
+    return pa.types.is_struct(arrow_type) and len(arrow_type) > 0 and all(f.name.isdecimal() for f in arrow_type)
 
 
 def _is_shallow(value: object, depth: int) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+import re
 import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import asdict
@@ -29,12 +30,21 @@ from sparkdl.data.io.decoding import BLOCK_BYTES, Layout, ReadState
 from sparkdl.data.io.files import conform_batch
 from sparkdl.data.io.hive_partitions import parse_partitions, partition_types
 from sparkdl.data.io.inference import ColumnProfile
-from sparkdl.data.io.options import TEXT_FORMATS, ReaderChoices, detect_format, is_listing_option, select_storable
+from sparkdl.data.io.options import (
+    DELTA_LOG,
+    NEVER_DATA,
+    TEXT_FORMATS,
+    ReaderChoices,
+    build_delta_error,
+    detect_format,
+    is_listing_option,
+    select_storable,
+)
 from sparkdl.data.io.text_table import ScanResult, Split, TextReader, TextTable, merge_profiles
 from sparkdl.data.spark.columns import named_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, readable
 from sparkdl.data.spark.native_csv import read_natively
-from sparkdl.data.spark.session import use_own_python
+from sparkdl.data.spark.session import is_connect, use_own_python
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import DataError
 from sparkdl.versions import from_arrow_schema, to_arrow_schema
@@ -84,6 +94,8 @@ def read_files(
     file_format = detect_format(paths, format)
     try:
         file_format = file_format or detect_format(_load_lines(spark, paths, listing).inputFiles()) or "parquet"
+        if format is None and file_format == "parquet" and _has_delta_log(spark, paths[0]):
+            raise build_delta_error(name)
         content = {key: options[key] for key in options if key not in listing and file_format in TEXT_FORMATS}
         choices = None if like is None else get_choices(like)
         reader = TextReader(
@@ -113,6 +125,15 @@ def _attach_choices(df: DataFrame, choices: ReaderChoices, label: str | None) ->
     return df.select(*(named_column(n).alias(n, metadata=metadata if n == carrier else {}) for n in df.columns))
 
 
+def _has_delta_log(spark: Any, path: str) -> bool:
+    """Return whether a path is a Delta table. Spark Connect cannot see the log, so there the answer is False."""
+    if is_connect(spark):
+        return False
+    folder = spark._jvm.org.apache.hadoop.fs.Path(path)
+    filesystem = folder.getFileSystem(spark._jsparkSession.sessionState().newHadoopConf())
+    return bool(filesystem.isDirectory(folder) and filesystem.exists(folder.suffix(f"/{DELTA_LOG}")))
+
+
 def _read_binary(spark: SparkSession, paths: list[str], reader: TextReader, options: Mapping[str, Any]) -> DataFrame:
     """Read a format that has its own schema, keeping partition columns as strings where they must be text."""
     source = spark.read.format(reader.format).options(**options)
@@ -138,6 +159,9 @@ def _read_text(source: DataFrame, reader: TextReader, name: str) -> tuple[DataFr
         (2 * start + (start + length >= size).cast("long")).alias("split"),  # the lowest bit marks the last split
         F.col(LINE).cast("binary").alias("line"),
     )
+    file_names = {uri.rpartition("/")[2] for uri in source.inputFiles()}
+    if accompanying := [file for file in file_names if len(file_names) > 1 and re.fullmatch(NEVER_DATA, file)]:
+        lines = lines.where(~F.substring_index("uri", "/", -1).isin(accompanying))
     uris: dict[str, str] = {}
 
     def scan(layouts: Mapping[str, Layout] | None) -> Iterator[ScanResult]:

@@ -121,6 +121,8 @@ class LakeTable:
         counts, fingerprints = self._measure(rows.unsampled)
         values = {*window.train, *window.holdout}
         expected = {p.value: p.rows for p in seen.partitions if p.value in values}
+        if isinstance(self._source, FileSource):
+            expected |= self._source.count_rows(seen, values)
         for value in sorted(values | counts.keys()):
             if (listed := expected.get(value, 0)) not in (None, counts[value]):
                 raise DataError(

@@ -5,16 +5,19 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
+import pyarrow as pa
+import pyarrow.parquet as pq
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructField, StructType
 
-from sparkdl.backends.spark.hadoop_fs import spark_path
+from sparkdl.backends.spark.hadoop_fs import HadoopFiles, spark_path
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.io.hive_partitions import partition_types, partition_values
 from sparkdl.data.io.options import FORMAT_NAMES
 from sparkdl.data.spark.columns import named_column
 from sparkdl.data.spark.files import read_files
+from sparkdl.data.spark.session import is_connect
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.sources.base import LakeFile, group_by_partition, summarize_partition
@@ -22,6 +25,7 @@ from sparkdl.lake.sources.expressions import cast_partition_column
 from sparkdl.lake.sources.listing import BINARY_FORMATS, escape_glob, list_files
 from sparkdl.lake.sources.schema_merge import Inference, SchemaGroup, group_by_schema, union_by_name
 from sparkdl.lake.sources.spark_conf import limit_listing_tasks
+from sparkdl.storage.files import to_local_path
 from sparkdl.versions import from_arrow_type
 
 __all__ = ["FileSource"]
@@ -79,6 +83,24 @@ class FileSource:
                 [file for members in self._group_by_partition(seen.until).values() for file in members]
             )
         return self._read_files([file for _, file in files])
+
+    def count_rows(self, seen: Manifest, values: Collection[str]) -> dict[str, int]:
+        """Count the partitions' rows from their Parquet footers, independently of Spark.
+
+        The result is empty for other formats, for options, which may filter files, and for remote files, where each
+        footer would cost the driver a request.
+        """
+        spark, lake = self._spark, self._lake
+        if lake.format != "parquet" or lake.options or is_connect(spark):
+            return {}
+        if HadoopFiles(spark).scheme(self._root) != "file":
+            return {}
+        assert seen.until is not None
+        root, groups = Path(to_local_path(self._root)), self._group_by_partition(seen.until)
+        try:
+            return {value: sum(pq.read_metadata(root / f.name).num_rows for f in groups[value]) for value in values}
+        except (OSError, pa.ArrowException):  # for example, encrypted footers that only Spark can read
+            return {}
 
     def close(self) -> None:
         self._schemas.clear()

@@ -16,6 +16,7 @@ import pytest
 
 import sparkdl
 from sparkdl.cli import job
+from sparkdl.cli.commands import predict
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.train import Task
@@ -114,3 +115,13 @@ def test_full_disk_is_detected_early_or_the_model_is_saved_elsewhere(
         train(rows, {"model": small_disk / "model"}, hidden=[2000], on_start=fill)
     assert sparkdl.load(str(e.value).rpartition(" ")[2].rstrip(".")).classes == (0, 1)
     assert {p.name for p in small_disk.iterdir()} == {"full", "c"}
+
+
+def test_overwrite_never_replaces_the_data(rows: str, tmp_path: Path) -> None:
+    for path in (tmp_path, rows):
+        with pytest.raises(ConfigError, match="is not a model"):
+            train(rows, {"model": path, "overwrite": True})
+    for out in (str(tmp_path), "model"):
+        with pytest.raises(ConfigError, match="would delete"):
+            predict.run(predict.parse_args(["model", rows, out, "--overwrite"]))
+    assert os.listdir(tmp_path) == ["rows.parquet"]

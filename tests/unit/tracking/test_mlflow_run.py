@@ -16,7 +16,7 @@ from sparkdl.api import CheckpointPlan
 from sparkdl.cli import job
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, TrainingError
-from sparkdl.tracking import MlflowRun
+from sparkdl.tracking import MlflowRun, TensorBoard
 from sparkdl.tracking.mlflow_model import build_connection_error
 from sparkdl.train import Callback, Run
 
@@ -143,3 +143,21 @@ def test_job_logs_test_metrics_and_registers_the_model(uri: str, tmp_path: Path)
     version = client.get_model_version("size", "1")
     run = client.get_run(version.run_id)
     assert run.data.metrics["test.accuracy"] == outcome.metrics["test.accuracy"]
+
+
+def test_trackers_store_no_credentials(uri: str, tmp_path: Path) -> None:
+    pytest.importorskip("tensorboardX")
+
+    class Leak(Callback):
+        def begin(self, run: Run) -> None:
+            run.settings = {**run.settings, "lake.options.aws_secret_access_key": "made-up-s3cret"}
+
+        def epoch_end(self, run: Run, logs: Any) -> None:
+            raise TrainingError("rejected made-up-s3cret")
+
+    with pytest.raises(TrainingError):
+        fit(Leak(), MlflowRun(uri), TensorBoard("board", interval_s=0))
+    for pattern in ("mlflow.db*", "board/*/*"):
+        stored = b"".join(path.read_bytes() for path in tmp_path.glob(pattern))
+        assert b"aws_secret_access_key" in stored
+        assert b"made-up-s3cret" not in stored

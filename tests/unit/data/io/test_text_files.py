@@ -144,3 +144,9 @@ def test_files_are_read_from_s3(tmp_path):
         assert model.data.train_rows + model.data.valid_rows == len(ROWS)
         with pytest.raises(DataError, match="absent does not exist"):
             read_rows(f"{s3.url}/absent")
+
+
+@pytest.mark.parametrize(("row", "warns"), [("kg,cm,", True), ("NA,-,x", False), ("oops,3,x", False)])
+def test_units_row_is_named_in_a_warning(save, caplog, row, warns):
+    read_rows(save(f"a,b,c\n{row}\n" + "1.5,2,x\n" * 9))
+    assert ("row of units" in caplog.text) == warns
