@@ -25,6 +25,7 @@ from sparkdl.errors import DataError
 from sparkdl.optim import AdaGrad
 from sparkdl.strategies import AllReduce, ParameterServer, Strategy, TreeAggregate
 from sparkdl.train import Training
+from sparkdl.versions import create_dataframe
 
 ROOT = Path(__file__).resolve().parents[2]
 SPEC = DataSpec(
@@ -59,7 +60,7 @@ def customers(rows: int) -> pa.Table:
 def test_spark_and_local_encoding_and_predictions_match(spark: SparkSession) -> None:
     spark.conf.set("spark.sql.session.timeZone", "UTC")
     table = customers(300)
-    frame = spark.createDataFrame(table)  # type: ignore[arg-type,type-var]
+    frame = create_dataframe(spark, table)  # type: ignore[arg-type,type-var]
     recipe, settings = TabularRecipe({"hidden": 8, "members": 2, "dim": 4}), {"strategy": AllReduce(), "workers": 2}
     model = sparkdl.fit(table, recipe, SPEC, training=Training(epochs=1), **settings)  # type: ignore[arg-type]
     with spooled(frame.repartition(3), recipe.spec(SPEC, False), workers=2) as (_, shards):

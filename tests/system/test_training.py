@@ -39,6 +39,7 @@ from sparkdl.nn.zoo import cnn
 from sparkdl.optim import SGD, Adam, Cosine
 from sparkdl.strategies import TreeAggregate
 from sparkdl.train import Callback, EarlyStopping, Run, Training
+from sparkdl.versions import create_dataframe
 from tests.support.reference import blobs, mlp, tolerance
 
 SPEC = DataSpec(features=("features",), label="label")
@@ -74,7 +75,7 @@ def test_training_tolerates_empty_shards(spark: SparkSession) -> None:
 
 @pytest.mark.versions
 def test_deep_aggregation_tree_is_deterministic(spark: SparkSession) -> None:
-    df = spark.createDataFrame(blobs(40))
+    df = create_dataframe(spark, blobs(40))
     first, second = (train(df, "float32", 5, strategy=TreeAggregate(depth=2)) for _ in range(2))
     assert np.array_equal(first.params, second.params)
 
@@ -213,7 +214,7 @@ class Broken(nn.Layer):
 
 @pytest.mark.versions
 def test_worker_exception_reaches_the_caller(spark: SparkSession) -> None:
-    df = spark.createDataFrame(blobs(40))
+    df = create_dataframe(spark, blobs(40))
     with pytest.raises(TrainingError, match="the layer says no") as error:
         fit(df, nn.Sequential((Broken(), nn.Dense(3))), SPEC)
     assert "at org.apache" not in str(error.value)
@@ -303,7 +304,7 @@ def _threads(_: int) -> str:
 @pytest.mark.long
 @pytest.mark.versions
 def test_lost_shard_is_rebuilt_during_training(spark: SparkSession) -> None:
-    df = spark.createDataFrame(blobs(50))
+    df = create_dataframe(spark, blobs(50))
     undisturbed = train(df, training={"epochs": 2})
     model = train(df, training={"epochs": 2}, callbacks=[LosesShards(spark)])
     assert np.array_equal(model.params, undisturbed.params)
@@ -400,7 +401,7 @@ def test_evaluate_command_explains_a_model_on_spark(
 def test_vectors_keep_their_type_through_transform(spark: SparkSession) -> None:
     from pyspark.ml.functions import array_to_vector
 
-    df = spark.createDataFrame(blobs(40)).withColumn("features", array_to_vector("features"))
+    df = create_dataframe(spark, blobs(40)).withColumn("features", array_to_vector("features"))
     model = train(df)
     scored = model.transform(df)
     assert scored.schema["features"] == df.schema["features"]
