@@ -114,4 +114,8 @@ def _encode_time(value: date, entry: dict[str, Any]) -> Any:
     hour = t.hour + t.minute / 60 + t.second / 3600
     elapsed = {"hour": hour, "weekday": t.weekday() + hour / 24, "yearday": t.timetuple().tm_yday - 1 + hour / 24}
     angles = 2 * np.pi * np.array([elapsed[part] for part in entry["parts"]]) / entry["periods"]
-    return np.stack([np.sin(angles), np.cos(angles)], axis=1).ravel()
+    cycles = np.stack([np.sin(angles), np.cos(angles)], axis=1).ravel()
+    if "trend" not in entry:
+        return cycles
+    microseconds = np.datetime64(t.replace(tzinfo=None), "us").astype(np.int64)
+    return [*cycles, np.interp(microseconds, entry["trend"]["microseconds"], entry["trend"]["values"])]

@@ -65,7 +65,8 @@ class LBFGS(PeerStrategy):
     def adapt(self, task: Task) -> Task:
         """Return `task` with one dense full-batch step per epoch."""
         rows = max(1, task.info.train_rows)
-        return replace(task, training=replace(task.training, batch_size=rows, accumulate=1, embedding_updates="dense"))
+        training = replace(task.training, batch_size=rows, accumulate=1, steps_per_epoch=None)
+        return replace(task, training=replace(training, embedding_updates="dense"))
 
     def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
         """Iterate until the objective converges or the epochs run out. See `Strategy.train`."""

@@ -77,9 +77,10 @@ def test_regression_predicts_in_original_units() -> None:
     assert abs(model.predict(table).mean() - price.mean()) < price.std()  # from the first epochs on
 
 
-def test_default_hyperparameters_depend_on_the_data(tmp_path: Path) -> None:
+def test_version_1_keeps_the_released_hyperparameters() -> None:
     actual: list[Any] = []
-    sparkdl.fit(people(), "tabular", SPEC, workers=1, on_start=actual.append, training=Training(epochs=1))
+    spec = replace(SPEC, defaults_version=1)
+    sparkdl.fit(people(), "tabular", spec, workers=1, on_start=actual.append, training=Training(epochs=1))
     (task,) = actual
     info = task.info
     assert 0.05 < info.valid_rows / 400 < 0.25
