@@ -74,4 +74,4 @@ def test_retraining_continues_a_text_model_without_reporting_unseen_categories(s
     assert [retrain(config, day, spark=spark).decision for day in "34"] == ["promoted"] * 2
     newest = max(tmp_path.glob("registry/**/checks.txt"))
     assert "text has unseen values" not in newest.read_text(encoding="utf-8")
-    assert sparkdl.load(newest.parent / "model").data.preprocess.kinds == {"text": Text()}
+    assert sparkdl.load(newest.parents[1] / "model").data.preprocess.kinds == {"text": Text()}
