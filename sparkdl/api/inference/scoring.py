@@ -5,10 +5,10 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
 import pyarrow as pa
@@ -29,8 +29,6 @@ from sparkdl.versions import from_arrow_schema
 if TYPE_CHECKING:
     from pyspark.sql.types import StructType
 
-    from sparkdl.api.inspection.attributions import Explainer
-
 __all__ = ["Outputs", "Scorer", "log_unseen_categories"]
 
 log = logging.getLogger(__name__)
@@ -43,6 +41,17 @@ LABEL_TYPES = {bool: pa.bool_(), int: pa.int64(), float: pa.float64(), str: pa.s
 MAX_EXACT_INTEGER = 2**53  # doubles represent every integer up to this one
 ABSENT_CLASS_LOGIT = -1e9  # has probability 0 after softmax but, unlike -inf, is valid JSON
 UNSEEN_WARNING_SHARE = 0.01
+
+
+class SupportsExplain(Protocol):
+    """An attribution method, such as `attributions.Explainer`."""
+
+    @property
+    def features(self) -> Mapping[str, slice]:
+        """Slice of an encoded row for each of the F features."""
+
+    def explain(self, scorer: Scorer, x: Array) -> Array:
+        """Return (N, F + 1): the attributions of encoded rows, followed by the baseline prediction."""
 
 
 @dataclass(frozen=True)
@@ -80,7 +89,7 @@ class Outputs:
     top_labels: str = "top_labels"
     top_probabilities: str = "top_probabilities"
     attributions: str = ""
-    explainer: Explainer | None = None
+    explainer: SupportsExplain | None = None
 
     @property
     def baseline(self) -> str:
@@ -311,7 +320,7 @@ class Scorer:
                     values[name] = _scatter_columns(values[name], np.array(self.classes, np.int64), fill)
         return {f.name: _insert_nulls(_to_arrow(values[f.name], f.type), valid) for f in schema if f.name in values}
 
-    def _compute_attributions(self, explainer: Explainer, x: Array, valid: Array) -> dict[str, pa.Array]:
+    def _compute_attributions(self, explainer: SupportsExplain, x: Array, valid: Array) -> dict[str, pa.Array]:
         result, valid = _drop_nan_rows(explainer.explain(self, x), valid)
         count = len(explainer.features)
         keys = pa.array(list(explainer.features)).take(np.tile(np.arange(count), len(result)))

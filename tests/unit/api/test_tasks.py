@@ -10,7 +10,8 @@ from sklearn import metrics as sk
 import sparkdl
 from sparkdl import nn
 from sparkdl.errors import ConfigError, DataError, SparkdlError
-from tests.support.task_rows import fit_quickly, make_rows
+from sparkdl.tuning import fit_ensemble
+from tests.support.task_rows import FEATURES, fit_quickly, make_rows
 
 ROWS, TEST = make_rows(), make_rows(3000, seed=1)
 
@@ -117,6 +118,13 @@ def test_fine_tuning_keeps_the_meaning_of_each_tag_output(tagger, tmp_path, capl
     rows = ROWS.assign(tags=[["up", "new"]] * len(ROWS))
     assert fit_quickly(rows, "tags", weights=tmp_path / "model", training={"epochs": 1}).targets == tagger.targets
     assert "ignores 1 new tag(s), such as 'new'" in caplog.text
+
+
+@pytest.mark.parametrize(("label", "loss"), [("tags", None), ("amount", "quantile")])
+def test_ensembles_support_tags_and_quantiles(label, loss):
+    spec = sparkdl.DataSpec(FEATURES, label, valid_fraction=0.2)
+    model = fit_ensemble(ROWS[:100], "mlp", spec, members=2, loss=loss, training={"epochs": 1}, workers=1)
+    assert model.predict(TEST[:5]).shape == (5, len(model.targets)) == (5, 3)
 
 
 def test_null_tag_list_is_invalid_but_empty_list_is_not(tagger):
