@@ -211,7 +211,10 @@ def _find_dataclasses(value: Any) -> Iterator[type]:
 
 
 def _pin_requirements(model: TrainedModel) -> Iterator[str]:
-    for name in (*SCORING_REQUIREMENTS, *(["pillow"] if model.data.spec.image != "none" else [])):
+    extras = {"tokenizers" if encoder.modality == "text" else "pillow" for encoder in model.data.encoders.values()}
+    if model.data.spec.image != "none":
+        extras.add("pillow")
+    for name in (*SCORING_REQUIREMENTS, *sorted(extras)):
         try:
             yield f"{name}=={metadata.version(name)}"
         except metadata.PackageNotFoundError:

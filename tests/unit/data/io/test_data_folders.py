@@ -1,0 +1,36 @@
+"""Files beside the data, and what survives a second scan or scoring."""
+
+import pyarrow as pa
+import pytest
+
+import sparkdl
+from sparkdl.data import DataFiles, DataSpec, read_path
+from sparkdl.data.io.files import open_files
+from sparkdl.errors import DataError
+from tests.support.text_files import CSV, ROWS, VARIANTS
+
+
+def test_readme_is_not_data(tmp_path):
+    (tmp_path / "a.csv").write_bytes(CSV)
+    (tmp_path / "README.md").write_text("# Sales\nExported daily\n")
+    assert pa.Table.from_batches(read_path(tmp_path)).to_pylist() == ROWS
+
+
+def test_delta_table_is_read_as_parquet_only_on_request(tmp_path):
+    for x in (1, 2):
+        pytest.importorskip("deltalake").write_deltalake(tmp_path, pa.table({"x": [x]}), mode="overwrite")
+    with pytest.raises(DataError, match="is a Delta table"):
+        open_files(tmp_path)
+    assert sum(map(len, read_path(DataFiles(tmp_path, "parquet")))) == 2
+
+
+def test_layout_warning_survives_a_second_scan(tmp_path, caplog):
+    (tmp_path / "a.csv").write_bytes(b"Report\n" + VARIANTS["backslashes.csv"])
+    open_files(tmp_path)
+    assert "above the header" in caplog.text
+
+
+def test_keys_keep_leading_zeros_when_scoring(tmp_path):
+    (tmp_path / "a.csv").write_text("id,x,y\n007,1,a\n008,2,b\n")
+    model = sparkdl.fit(tmp_path, "mlp", DataSpec("x", "y", key=("id",)), training={"epochs": 1}, workers=1)
+    assert next(open_files(tmp_path, info=model.data).batches())["id"].to_pylist() == ["007", "008"]
