@@ -13,7 +13,7 @@ import os
 os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1", MKL_NUM_THREADS="1", TOKENIZERS_PARALLELISM="false")
 
 import argparse
-import resource
+import re
 import time
 from collections.abc import Callable
 from functools import partial
@@ -172,11 +172,19 @@ def compare_speed() -> None:
     compare_fine_tuning()
 
 
+class PeakMemory(sparkdl.Callback):
+    """Prints the peak resident memory of the first worker's process after each epoch."""
+
+    def epoch_end(self, run: Any, logs: object) -> None:
+        pid = re.findall(r"\d+", run.workers.places[0])[-1]
+        (kib,) = re.findall(r"VmHWM:\s+(\d+)", Path(f"/proc/{pid}/status").read_text(encoding="utf-8"))
+        print(f"peak memory of a worker: {int(kib) / 2**20:.2f} GiB", flush=True)
+
+
 def measure_memory() -> None:
     """Print the peak resident memory of a worker process on Linux."""
     table, column = read("banking77", "train", 4 * BATCH), {"encoder": MINILM, "tune": "full"}
-    fit(table, "text", column, training={"epochs": 1}, strategy="allreduce", backend="processes")
-    print(f"peak memory of a worker: {resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss / 2**20:.2f} GiB")
+    fit(table, "text", column, strategy="allreduce", backend="processes", callbacks=PeakMemory())
 
 
 def compare_images() -> None:
