@@ -51,7 +51,7 @@ def select_hyperparameters(info: DataInfo) -> Hyperparameters:
         members=4 if rows < FEW_ROWS else 2,
         hidden=192 if classes > MANY_CLASSES else 128,
         batch_size=512 if rows > MANY_ROWS else min(max(32 * (rows // 512), 32), 256),
-        lr=0.003 if wide else max(0.015 * scale**0.5, 0.004),
+        lr=0.003 if wide or rows > MANY_ROWS else 0.015,
         updates=500 if rows < FEW_ROWS else 800 if classes == 2 or wide else 1200,
         dim=4 if wide else 8,
         dropout=0.1 if classes else 0.0,

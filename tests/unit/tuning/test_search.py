@@ -270,7 +270,9 @@ def test_search_keeps_unsearched_preset_defaults() -> None:
         "name": "adamw",
         "lr": 0.02,
         "exclude": ["members_*"],
-        "rates": {"table_embedding_*/numbers/*": 10.0},
+        "beta2": 0.95,
+        "weight_decay": 0.1,
+        "rates": {"table_embedding_*/numbers/w": 2.0, "table_embedding_*/numbers/l": 5.0, "member_dense_*/b": 10.0},
     }
     config = from_dict(
         {"data": {"train": "x", "features": ["age", "job"], "label": "y"}, "training": {"epochs": 2}} | pasted

@@ -119,11 +119,9 @@ def test_integer_identifiers_and_pandas_categories_are_categories():
 
 
 def test_declared_identifier_is_not_memorized(rng):
-    x = rng.normal(size=2000)
-    columns = {"user": rng.integers(1000, size=2000), "x": x, "y": x + rng.normal(size=2000) > 0}
-    history = fit(columns, {"columns": {"user": "category"}}, training={"epochs": 10}).history
-    losses = [epoch["val_log_loss"] for epoch in history]
-    assert losses[-1] < 1.05 * min(losses)
+    columns = {"user": rng.integers(1000, size=2000), "y": rng.integers(2, size=2000)}
+    history = fit(columns, {"columns": {"user": "category"}}, training={"epochs": 8}).history
+    assert history[-1]["val_log_loss"] < 1.2 * history[-1]["log_loss"]
 
 
 @pytest.mark.parametrize(("fraction", "valid_rows"), [(0.001, 5), (0.999, 75)])
