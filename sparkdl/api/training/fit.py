@@ -29,7 +29,7 @@ from sparkdl.compiled.blas import multiplying_alone
 from sparkdl.config import ModelConfig, from_python
 from sparkdl.config.settings import settings_of
 from sparkdl.data import DataSpec
-from sparkdl.data.text.encoders import drop_tuned_weights
+from sparkdl.data.text.encoders import drop_tuned_weights, load_encoders
 from sparkdl.errors import InvalidTypeError
 from sparkdl.fields import DefaultFloat, check_choice
 from sparkdl.nn import Layer, Loss
@@ -164,6 +164,7 @@ def fit(
     if classes is not None:
         classes = [label.item() if isinstance(label, np.generic) else label for label in classes]
     display = FitDisplay(resolve_callbacks(callbacks), training, data_spec.label_name)
+    data_spec = data_spec if weights or plan else load_encoders(data_spec)  # a stored model has its own revisions
     data_spec, loss = resolve_targets(data, data_spec, loss_for(data_spec, loss))
     config = FitSettings(net, loss, optimizer, schedule, training, metrics, display.callbacks, scale_lr)
     strategy = named("strategy", strategy) or Auto()
@@ -179,7 +180,8 @@ def fit(
         start = find_start(plan, weights, settings, None if config.recipe else training.epochs, runtime)
         options: dict[str, Any] = {"labels": start.labels(classes), "preprocess": start.preprocess(data_spec.dtype)}
         options |= {"valid": valid, "workers": workers, "master": backend, "placement": placement, "info": start.known}
-        options["refine"] = _plan_refinement(config, from_python(DataSpec, spec, "spec"), plan, start.is_fresh)
+        infer = start.is_fresh and config.detects_text and not isinstance(strategy, LBFGS)  # n-grams need dropout
+        options["refine"] = _plan_refinement(config, from_python(DataSpec, spec, "spec"), plan, infer)
         with spooled(data, start.spec(data_spec), **options) as (shard_backend, shards):
             training_workers = len(placement(len(shards.handles)).readers)
             task, callbacks = config.task(shards.info, training_workers, start.net)
@@ -204,12 +206,12 @@ def fit(
     return model
 
 
-def _plan_refinement(config: FitSettings, given: DataSpec, plan: CheckpointPlan | None, fresh: bool) -> Refine:
+def _plan_refinement(config: FitSettings, given: DataSpec, plan: CheckpointPlan | None, infer: bool) -> Refine:
     """Return the function that adapts the spec to text columns. `given` is the user's own spec."""
     monitors = [getattr(callback, "monitor", None) for callback in config.callbacks]
     return functools.partial(
         refine_spec,
-        infer=fresh and config.detects_text,
+        infer=infer,
         choose_holdout=isinstance(given.valid_fraction, DefaultFloat),
         monitored=any([*monitors, plan and plan.keep_best, getattr(config.schedule, "watches", None)]),
     )

@@ -114,7 +114,7 @@ def check_inputs_are_read(net: nn.Layer, info: DataInfo) -> None:
         if not readers or not all(isinstance(reader, type(layer)) for reader in readers):
             raise ConfigError(
                 f'This network cannot read column {name!r}. Use "tabular", "mlp", a list of layers, or a Graph that '
-                f"passes the column to a {type(layer).__name__} node. A frozen encoder works with any tabular network."
+                f"passes the column to nn.{type(layer).__name__}. A frozen encoder works with any tabular network."
             )
 
 
