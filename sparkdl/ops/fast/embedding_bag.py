@@ -17,7 +17,8 @@ def sum_bags(table: Array, offsets: Array, indices: Array, weights: Array) -> An
     if not supports_dtypes(table, weights) or not table.flags.c_contiguous:
         return NotImplemented
     y = np.zeros((len(offsets) - 1, table.shape[1]), table.dtype)
-    _gather_sums(table, *map(np.ascontiguousarray, (offsets, indices, weights)), y)
+    offsets, indices, weights = map(np.ascontiguousarray, (offsets, indices, weights))
+    _gather_sums(table, offsets, indices, weights, y)
     return y
 
 
