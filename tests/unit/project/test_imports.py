@@ -114,7 +114,7 @@ SPARK = tuple(
         "ml/",
         "lake/",
         "doctor/",
-        "planner/spark",
+        "planner/",
     )
 )
 # Strategies and their runtime use only the backend interface.

@@ -114,6 +114,11 @@ def test_invalid_options_are_rejected(save, options, message):
         read_rows(save(CSV), options)
 
 
+def test_decimal_mark_taken_from_another_column_is_reported(save, caplog):
+    read_rows(save('tags,x\n"1,2",1.234\n'))
+    assert "dots in column 'x' as thousands separators" in caplog.text
+
+
 def test_saved_model_resolves_ambiguous_files_as_in_training(save, tmp_path):
     german = {"sep": ";", "decimal": ",", "date_format": "%d/%m/%Y"}
     train, few = save(to_csv(**german)), save(to_csv(FRAME[:2], **german), "few.csv")
