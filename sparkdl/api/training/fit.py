@@ -161,8 +161,7 @@ def fit(
     check_choice("fit", "on_interrupt", on_interrupt, ("raise", "return"))
     data_spec, training = from_python(DataSpec, spec, "spec"), resolve_training(training)
     plan, freeze = _resolve_checkpoints(checkpoints), [freeze] if isinstance(freeze, str) else list(freeze)
-    if classes is not None:
-        classes = [label.item() if isinstance(label, np.generic) else label for label in classes]
+    classes = None if classes is None else [c.item() if isinstance(c, np.generic) else c for c in classes]
     display = FitDisplay(resolve_callbacks(callbacks), training, data_spec.label_name)
     data_spec = data_spec if weights or plan else load_encoders(data_spec)  # a stored model has its own revisions
     data_spec, loss = resolve_targets(data, data_spec, loss_for(data_spec, loss))
