@@ -76,10 +76,11 @@ class WorkingSet:
         flat[:, tables.entries] = np.searchsorted(self.rows, tables.looked_up(x)) - self._starts[tables.owners]
         return flat.reshape(x.shape)
 
-    def take(self, whole: Array) -> Array:
-        """Gather the working set's entries from a full parameter or optimizer state vector."""
+    def take(self, whole: Array, *, out: Array | None = None) -> Array:
+        """Gather the working set's entries from a full parameter or optimizer state vector, into `out` if given."""
         trained = whole.size == self.whole.layout.num_trainable
-        own = np.empty(self.layout.num_trainable if trained else self.layout.size, whole.dtype)
+        size = self.layout.num_trainable if trained else self.layout.size
+        own = np.empty(size, whole.dtype) if out is None else out[:size]
         for local, full, rows in self._views(own, whole):
             if rows is None:
                 local[...] = full
