@@ -206,13 +206,7 @@ def run_search(
         ConfigError: If a key or value is invalid, or there is no validation data.
         TrainingError: If all trials fail.
     """
-    if not tune.space.distributions and not isinstance(tune.sampler, Evolution):
-        raise ConfigError("The search space is empty. Add at least one key, such as optimizer.lr, with values to try.")
-    settings.check(tune.space)
-    spec, loss = resolve_targets(data, settings.data, settings.loss)
-    settings = replace(settings, data=spec, loss=loss)
-    if settings.recipe is not None:
-        settings = replace(settings, data=as_table(data, settings.data))
+    settings = _resolve_settings(data, settings, tune)
     backend = backend_of(data, tune.workers, master)
     start = find_start(None, None if weights is None else os.fspath(weights), {}, None, backend)
     with ExitStack() as stack:
@@ -255,6 +249,18 @@ def run_search(
     if result is None:
         raise KeyboardInterrupt
     return result
+
+
+def _resolve_settings(data: TrainingData, settings: TrialSettings, tune: TuneConfig) -> TrialSettings:
+    """Validate the search space, and adapt the label, loss and features to the columns of the data."""
+    if not tune.space.distributions and not isinstance(tune.sampler, Evolution):
+        raise ConfigError("The search space is empty. Add at least one key, such as optimizer.lr, with values to try.")
+    settings.check(tune.space)
+    spec, loss = resolve_targets(data, settings.data, settings.loss)
+    settings = replace(settings, data=spec, loss=loss)
+    if settings.recipe is not None:
+        settings = replace(settings, data=as_table(data, settings.data))
+    return settings
 
 
 def _keep_defaults_version(settings: TrialSettings, known: DataInfo | None, stored: Mapping[str, Any]) -> TrialSettings:
