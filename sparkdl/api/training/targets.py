@@ -90,7 +90,11 @@ def _read_label(data: Any, spec: DataSpec, *, parse_text: bool) -> Iterable[pa.R
     if not isinstance(data, str | os.PathLike):
         batches: list[pa.RecordBatch] = arrow_rows(data, spec.label_columns).to_batches()
         return batches
-    if find_format(data) not in (("parquet", "json") if parse_text else ("parquet",)):
+    try:
+        file_format = find_format(data)
+    except DataError:  # a missing path is reported when the rows are read, after the other arguments are validated
+        return ()
+    if file_format not in (("parquet", "json") if parse_text else ("parquet",)):
         return ()
     files = open_files(data, spec=spec, columns=spec.label_columns)
     return files.batches() if spec.label in files.schema.names else ()

@@ -117,10 +117,6 @@ class LogLinkLoss(ElementwiseLoss, ScaledLoss):
     def link(self, z: Array) -> Array:
         return np.asarray(np.exp(z.clip(-MAX_LOG_MEAN, MAX_LOG_MEAN)) * np.array(self.scale, z.dtype))
 
-    def rescale(self, mean: Sequence[float], std: Sequence[float]) -> Loss:
-        assert isinstance(self, Poisson | Tweedie)
-        return replace(self, scale=[value if value > 0 else 1.0 for value in mean])
-
 
 @dataclass(frozen=True)
 class Poisson(LogLinkLoss):
@@ -136,6 +132,9 @@ class Poisson(LogLinkLoss):
 
     scale: Sequence[float] = field(default=(1.0,), kw_only=True)
 
+    def rescale(self, mean: Sequence[float], std: Sequence[float]) -> Loss:
+        return replace(self, scale=[value if value > 0 else 1.0 for value in mean])
+
 
 @dataclass(frozen=True)
 class Tweedie(LogLinkLoss):
@@ -150,6 +149,9 @@ class Tweedie(LogLinkLoss):
 
     power: float = 1.5
     scale: Sequence[float] = field(default=(1.0,), kw_only=True)
+
+    def rescale(self, mean: Sequence[float], std: Sequence[float]) -> Loss:
+        return replace(self, scale=[value if value > 0 else 1.0 for value in mean])
 
 
 def compute_deviance(y: Array, mu: Array, power: float) -> Array:
