@@ -98,6 +98,7 @@ class ShardWorker:
         self._next_profile_at = math.inf if self.share.number else time.perf_counter() + PROFILE_DELAY_S
         self._prefetched: Sequence[_Batch] = ()  # set by `read_ahead`
         self._prefetch_s = 0.0
+        self._gathered: Array = np.empty(0)
         allocator.hold()
 
     def read_ahead(self, epoch: int, step: int) -> WorkingSet | None:
@@ -176,10 +177,16 @@ class ShardWorker:
         rng = np.random.default_rng((self.task.training.seed, DROPOUT, epoch, step, self.share.number))
         return Ctx(train=True, rng=rng, clock=profile)
 
+    def gather(self, working: WorkingSet, params: Array) -> Array:
+        """Copy a working set's parameters into a buffer that the next call reuses, which avoids page faults."""
+        if self._gathered.size < working.layout.size:
+            self._gathered = np.empty(working.layout.size * 5 // 4, params.dtype)  # the size varies between steps
+        return working.take(params, out=self._gathered)
+
     def sums(self, params: Array, epoch: int, step: int) -> Part:
         """Compute one update's sums like `gradient`, restricted to the sparse embedding rows that it uses."""
         working = self.read_ahead(epoch, step)
-        return self.gradient(params if working is None else working.take(params), epoch, step, working=working)
+        return self.gradient(params if working is None else self.gather(working, params), epoch, step, working=working)
 
     def evaluate(self, params: Array, outputs: Callable[[Array], Array] | None = None) -> Part:
         """Compute the metric sums over this shard's validation rows.
