@@ -52,7 +52,7 @@ class TableSteps(_LookupSteps):
         working = own.joined(allgatherv(context.comm, own.rows))
         exposed_s = time.perf_counter() - asked
         sums = StepVector.empty(working.layout, run.params.dtype)
-        part = context.worker.gradient(working.take(run.params), epoch, index, sums, working)
+        part = context.worker.gradient(context.worker.gather(working, run.params), epoch, index, sums, working)
         sums.request_stop(context.stop_request is not None)
         sent = time.perf_counter()
         self.allreduce(sums.values)
