@@ -163,11 +163,12 @@ def fit(
     plan, freeze = _resolve_checkpoints(checkpoints), [freeze] if isinstance(freeze, str) else list(freeze)
     classes = None if classes is None else [c.item() if isinstance(c, np.generic) else c for c in classes]
     display = FitDisplay(resolve_callbacks(callbacks), training, data_spec.label_name)
-    data_spec = data_spec if weights or plan else load_encoders(data_spec)  # a stored model has its own revisions
-    data_spec, loss = resolve_targets(data, data_spec, loss_for(data_spec, loss))
     config = FitSettings(net, loss, optimizer, schedule, training, metrics, display.callbacks, scale_lr)
     strategy = named("strategy", strategy) or Auto()
     check_compatibility(strategy, training, optimizer=config.chosen.optimizer, net=config.net)
+    data_spec = data_spec if weights or plan else load_encoders(data_spec)  # a stored model has its own revisions
+    data_spec, loss = resolve_targets(data, data_spec, loss_for(data_spec, loss))
+    config = replace(config, loss=loss)
     data_spec = config.spec(as_table(data, data_spec) if config.recipe else data_spec, valid is not None)
     settings = settings_of(data=data_spec, strategy=strategy, **config.computed)
     settings |= {"data.classes": classes, "model.freeze": freeze or None, "training.scale_lr": scale_lr}
@@ -197,12 +198,17 @@ def fit(
             Callbacks(callbacks).phase("starting the workers")
             trained = train_task(task, run, strategy, shards, shard_backend, callbacks, writer)
             model = replace(calibrate_quantiles(trained, task, shards, shard_backend), record=display.collector.kept())
+    _report_stop(model, run, plan, on_interrupt)
+    return model
+
+
+def _report_stop(model: TrainedModel, run: Run, plan: CheckpointPlan | None, on_interrupt: OnInterrupt) -> None:
+    """Warn if nothing was trained, and propagate an interrupt if `on_interrupt` is "raise"."""
     if not model.updates and run.stop_reason != INTERRUPTED:
         log.warning("nothing was trained: %s", run.stop_reason or f"all {run.epoch} epochs were already complete")
     if on_interrupt == "raise":
         hint = f"; repeat the call to resume from the checkpoint in {plan.folder}" if plan else ""
         pass_on(run.signal, f"training was interrupted after {run.step:,} updates{hint}", model)
-    return model
 
 
 def _plan_refinement(config: FitSettings, given: DataSpec, plan: CheckpointPlan | None, infer: bool) -> Refine:
