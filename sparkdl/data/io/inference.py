@@ -179,6 +179,13 @@ class TypeInference:
                 if known.get(name) in candidates.keys() - {PLAIN}:
                     choice = known[name]
                 elif len(supported) == 1:
+                    if choice == PLAIN and DECIMAL_COMMA in supported and not semicolons:
+                        log.warning(  # the other column may hold lists such as "1,2"
+                            "%s: reading the dots in column %r as thousands separators, because another column has "
+                            'decimal commas. If they are decimal points, set the option decimal to ".".',
+                            path,
+                            name,
+                        )
                     (choice,) = supported
                 elif choice != PLAIN or semicolons:
                     raise _build_ambiguity_error(path, name, profiles[name].ambiguous[choice, rival], choice, rival)
