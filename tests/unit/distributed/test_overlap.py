@@ -213,7 +213,7 @@ class TestReductionThread:
             told = couriers[1].send(np.ones(1000)).exception(2)
             assert isinstance(told, PeerAborted)
             assert told.culprit == 0
-            assert "the step failed while its gradients were under way" in str(told)
+            assert "the step failed while its gradients were being reduced" in str(told)
             couriers[1].close()
 
     def test_clean_close_does_not_interrupt_the_transport(self) -> None:
