@@ -15,7 +15,7 @@ import pyarrow.parquet as pq
 
 from sparkdl import nn
 from sparkdl.api import fit
-from sparkdl.data import DataSpec, Flip, Plan, RandomCrop, ShardReader, augment, spool_local
+from sparkdl.data import BatchPlan, DataSpec, Flip, RandomCrop, ShardReader, augment, write_local_shards
 from sparkdl.nn.zoo import resnet20
 from sparkdl.optim import SGD, Cosine, WarmUp
 from sparkdl.train import Training
@@ -84,11 +84,11 @@ def rival(run: Run) -> tuple[float, float]:
     plain = [p for p in net.parameters() if p.ndim == 1]
     groups = [{"params": decayed, "weight_decay": DECAY}, {"params": plain}]
     optimizer, loss = torch.optim.SGD(groups, run.lr, MOMENTUM), torch.nn.CrossEntropyLoss()
-    plan = Plan(run.rows, run.batch, run.seed)
+    plan = BatchPlan(run.rows, run.batch, run.seed)
     total = plan.steps * run.epochs
     rates = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: run.schedule.factor(step, plan.steps, total, {}))
     with tempfile.TemporaryDirectory() as folder:
-        train = spool_local(run.table("train").to_batches(), SPEC, 1, folder)
+        train = write_local_shards(run.table("train").to_batches(), SPEC, 1, folder)
         reader = ShardReader(train.handles[0], train.info)
         started = time.perf_counter()
         for epoch in range(run.epochs):
@@ -102,7 +102,7 @@ def rival(run: Run) -> tuple[float, float]:
         seconds = time.perf_counter() - started
         reader.close()
         given: dict[str, Any] = {"labels": train.info.labels, "preprocess": train.info.preprocess}
-        test = spool_local(run.table("test").to_batches(), train.info.evaluation_spec, 1, folder, **given)
+        test = write_local_shards(run.table("test").to_batches(), train.info.evaluation_spec, 1, folder, **given)
         return _accuracy(net, ShardReader(test.handles[0], test.info)), seconds
 
 

@@ -75,7 +75,7 @@ def _ours(entry: Any, x: Any, y: Any, threads: int) -> Callable[[], object]:
     from sparkdl.train.step import allocator as memory
     from sparkdl.train.step.threads import Threads
 
-    memory.hold()
+    memory.retain_freed_memory()
     shared = Threads(threads)
     model = nn.Model(entry.ours(), nn.SoftmaxCrossEntropy(), entry.in_shape)
     layout, rng, optimizer = model.layout, np.random.default_rng(0), optim.SGD(LR, MOMENTUM)

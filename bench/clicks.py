@@ -30,7 +30,7 @@ import sparkdl
 from sparkdl.data import Category
 from sparkdl.optim import Adam
 from sparkdl.strategies import STRATEGIES
-from sparkdl.train import Callback, Run, TimeBudget
+from sparkdl.train import Callback, TimeBudget, TrainState
 from sparkdl.train.metrics import AUC
 from sparkdl.train.sparse import embedding_tables as tables
 
@@ -49,7 +49,7 @@ class StepTimer(Callback):
         """Record the current wall time and CPU time."""
         self.times.append((time.perf_counter(), time.process_time()))
 
-    def step_end(self, run: Run, logs: Mapping[str, Any]) -> None:
+    def step_end(self, run: TrainState, logs: Mapping[str, Any]) -> None:
         self.mark()
 
     def steps(self) -> tuple[float, float]:

@@ -28,7 +28,7 @@ from sparkdl.data import Category, DataSpec
 from sparkdl.nn import Dense, ReLU, Sequential
 from sparkdl.optim import SGD, Adam, Optimizer
 from sparkdl.strategies import AllReduce, ModelParallel, Strategy
-from sparkdl.strategies.model_parallel.schedule import idle_share
+from sparkdl.strategies.model_parallel.schedule import bubble_fraction
 from sparkdl.train import Training
 
 SPEC = DataSpec(features=("features",), label="label")
@@ -104,7 +104,7 @@ def idle_rows() -> list[Row]:
         Row.less_is_better(
             f"idle share of {stages} stages vs the formula",
             idle(stages, MICROBATCHES, 2),
-            idle_share(stages, MICROBATCHES),
+            bubble_fraction(stages, MICROBATCHES),
             "",
         )
         for stages in (2, 4, 8)

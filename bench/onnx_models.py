@@ -26,7 +26,7 @@ from _torch_nets import NETS
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from sparkdl.nn.onnx import from_onnx
-from tests.support.onnx_cases import claimed, outputs, refusals
+from tests.support.onnx_cases import collect_supported_cases, list_import_errors, outputs
 
 __all__ = ["WAYS", "cases", "exported", "main", "nets", "stripped"]
 
@@ -91,10 +91,10 @@ def nets(folder: Path | None, verbose: bool) -> None:
 
 def cases(verbose: bool) -> None:
     """Print how many of ONNX's test cases pass for the supported operators."""
-    supported, passed, wrong = claimed(), 0, 0
+    supported, passed, wrong = collect_supported_cases(), 0, 0
     for case in supported:
         try:
-            reasons = refusals(case)
+            reasons = list_import_errors(case)
         except AssertionError as e:
             wrong, reasons = wrong + 1, [f"wrong: {e}"]
         passed += not reasons

@@ -38,7 +38,7 @@ from sparkdl.api import fit
 from sparkdl.backends import ProcessBackend
 from sparkdl.comm import TransportOptions, connect
 from sparkdl.comm.measure import measure_link, save_links
-from sparkdl.config import links_at
+from sparkdl.config import load_links
 from sparkdl.data import DataSpec, synthetic
 from sparkdl.nn import Dense, Sequential
 from sparkdl.optim import SGD
@@ -151,7 +151,7 @@ def compare_step_times(args: argparse.Namespace, processes: int, data: pa.Table,
     """Compare and print real and simulated times for each strategy and compute time distribution."""
     rows = []
     with throttled_hosts(processes, args.rate, QUEUE, args.tcp) as hosts:
-        link = links_at(measure(hosts, folder)).between.link
+        link = load_links(measure(hosts, folder)).between.link
         print(f"{processes} hosts: {1e6 * link.alpha:.0f} us, {8e-9 / link.beta:.3f} Gbit/s,", end=" ", flush=True)
         backend = ProcessBackend(processes, Enter(tuple(hosts)), DRIVER)
         alone_s, _ = measure_fit(ALONE, TIMES["constant"], backend, processes, data)

@@ -27,12 +27,12 @@ from report import Row, alternate, arguments, report
 from sparkdl.api import fit
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.data import DataSpec, synthetic
-from sparkdl.data.spark.materialize import spool
+from sparkdl.data.spark.materialize import write_shards
 from sparkdl.nn import Model, SoftmaxCrossEntropy
 from sparkdl.nn.zoo import mlp
 from sparkdl.optim import SGD
 from sparkdl.strategies.tree_aggregate import _compute_gradient
-from sparkdl.train import MetricSet, Part, Run, Task, Training
+from sparkdl.train import FitSpec, MetricSet, PartialResult, Training, TrainState
 from sparkdl.train.step.vector import StepVector
 from sparkdl.train.update import apply_update
 
@@ -49,11 +49,11 @@ def step_row(spark: SparkSession) -> Row:
     net = mlp((784,), 10, hidden=(1380, 1024))
     model = Model(net, SoftmaxCrossEntropy(), (784,))
     backend, context = SparkBackend(spark), spark.sparkContext
-    with spool(spark.createDataFrame(table), SPEC, WORKERS) as shards:
+    with write_shards(spark.createDataFrame(table), SPEC, WORKERS) as shards:
         training = Training(batch_size=64)
         metrics = MetricSet(model.loss, (), model.out_shape)
-        task = Task(uuid.uuid4().hex, model, SGD(0.01, momentum=0.9), training, shards.info, metrics)
-        run = Run(model.init(np.random.default_rng(0)))
+        task = FitSpec(uuid.uuid4().hex, model, SGD(0.01, momentum=0.9), training, shards.info, metrics)
+        run = TrainState(model.init(np.random.default_rng(0)))
         run.opt_state = task.optimizer.init(run.params[: model.layout.num_trainable])
         vectors = context.parallelize(range(WORKERS), WORKERS).persist()
         size = model.layout.size
@@ -62,7 +62,7 @@ def step_row(spark: SparkSession) -> Row:
             def ours() -> None:
                 with backend.share(run.params) as params:
                     fn = partial(_compute_gradient, shared, params, 0, run.step % task.steps_per_epoch)
-                    part = backend.tree_aggregate(shards, fn, Part.plus, 1)
+                    part = backend.tree_aggregate(shards, fn, PartialResult.plus, 1)
                 apply_update(task, run, StepVector.over(task.model.layout, part.vec))
 
             def rival() -> None:
@@ -93,7 +93,7 @@ def ingest_row(spark: SparkSession, rows: int, folder: Path) -> Row:
     df = spark.read.parquet(path)
 
     def ours() -> None:
-        with closing(_Closing(spool(df, SPEC, WORKERS))):
+        with closing(_Closing(write_shards(df, SPEC, WORKERS))):
             pass
 
     def rival() -> None:

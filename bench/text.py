@@ -98,7 +98,7 @@ def compare_embedding() -> None:
     import onnxruntime
     from huggingface_hub import hf_hub_download
 
-    allocator.hold(allocator.USUAL)  # as on an executor
+    allocator.retain_freed_memory(allocator.USUAL)  # as on an executor
     encoder, options = pretrained.load(MINILM), onnxruntime.SessionOptions()
     options.intra_op_num_threads = 1
     session = onnxruntime.InferenceSession(hf_hub_download(MINILM_ONNX, "onnx/model.onnx"), options)
@@ -157,7 +157,7 @@ def compare_fine_tuning() -> None:
     )
     texts, step = table["text"].to_pylist(), build_transformers_step()
     ours = len(encoder.processor.tokenize(texts).ids) / (timer.times[1] - timer.times[0])
-    allocator.hold()  # gives PyTorch the allocator settings of a sparkdl worker
+    allocator.retain_freed_memory()  # gives PyTorch the allocator settings of a sparkdl worker
     step(texts[:BATCH])
     shuffled = [texts[start : start + BATCH] for start in range(0, len(texts), BATCH)]
     for name, batches in (("default padding", shuffled), ("length-sorted batches", sort_into_batches(encoder, STEPS))):

@@ -14,7 +14,7 @@ import numpy as np
 import pandas as pd
 from pyarrow import csv
 
-from sparkdl.api.sources import spooled
+from sparkdl.api.sources import materialize_shards
 from sparkdl.data import DataSpec
 
 
@@ -22,7 +22,7 @@ def time_ingest(read: Callable[[], object], spec: DataSpec) -> float:
     """Return the best of three times, in seconds, to read the data and write it as shards."""
 
     def ingest() -> None:
-        with spooled(read(), spec, workers=1):
+        with materialize_shards(read(), spec, workers=1):
             pass
 
     return min(timeit.repeat(ingest, number=1, repeat=3))

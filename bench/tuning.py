@@ -24,7 +24,7 @@ from report import DATA, Row, arguments, report
 import sparkdl
 from sparkdl import nn
 from sparkdl.optim import AdamW, Cosine
-from sparkdl.tuning import LogIntegers, LogUniform, RandomSearch, Search, SuccessiveHalving, Uniform, search
+from sparkdl.tuning import LogIntegers, LogUniform, RandomSearch, SearchResult, SuccessiveHalving, Uniform, search
 
 __all__ = ["main"]
 
@@ -70,7 +70,7 @@ def compare_samplers(
     }
 
 
-def _best(found: Search) -> float:
+def _best(found: SearchResult) -> float:
     assert found.best.score is not None
     return found.best.score
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from sparkdl import _compat, versions
-from sparkdl.lazy import on_first_use
+from sparkdl.lazy import make_lazy_getattr
 
 versions.check()  # fail with a clear message before an unsupported Python or Spark causes an obscure one
 
@@ -50,7 +50,7 @@ _HOMES = {
     "load": "sparkdl.api",
     "plan": "sparkdl.planner",
 }
-__getattr__ = on_first_use(__name__, _HOMES)
+__getattr__ = make_lazy_getattr(__name__, _HOMES)
 _compat.install_aliases()
 
 

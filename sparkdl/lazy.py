@@ -6,10 +6,10 @@ import importlib.util
 from collections.abc import Callable, Mapping
 from typing import Any
 
-__all__ = ["on_first_use"]
+__all__ = ["make_lazy_getattr"]
 
 
-def on_first_use(package: str, homes: Mapping[str, str]) -> Callable[[str], Any]:
+def make_lazy_getattr(package: str, homes: Mapping[str, str]) -> Callable[[str], Any]:
     """Build a package `__getattr__` that imports public names and submodules when they are first accessed.
 
     Args:

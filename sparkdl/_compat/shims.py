@@ -86,7 +86,7 @@ def restore_spare(cls: Any) -> Any:
 
 
 def restore_spare_shards(function: Callable[..., Any]) -> Any:
-    """Let `spool_local` take the shard count as `parts` and the number of empty shards as `spare`."""
+    """Let `write_local_shards` take the shard count as `parts` and the number of empty shards as `spare`."""
 
     def adapt(args: list[Any], kwargs: dict[str, Any]) -> None:
         if "spare" in kwargs:

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from sparkdl.lazy import on_first_use
+from sparkdl.lazy import make_lazy_getattr
 
 if TYPE_CHECKING:
     from sparkdl.api.model import TrainedModel, load
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 __all__ = ["CheckpointPlan", "TrainedModel", "fit", "load"]
 
 # Imported lazily, so that a process that only scores does not import the distributed training code.
-__getattr__ = on_first_use(
+__getattr__ = make_lazy_getattr(
     __name__,
     {
         "CheckpointPlan": "sparkdl.api.training.resume",

@@ -9,10 +9,10 @@ from contextlib import suppress
 from sparkdl.storage.files import Files, LocalFiles
 from sparkdl.storage.filesystems import is_remote, open_files
 
-__all__ = ["files_at", "locate"]
+__all__ = ["locate", "resolve_filesystem"]
 
 
-def files_at(path: str) -> Files:
+def resolve_filesystem(path: str) -> Files:
     """Return the `Files` implementation for a path, using the active Spark session's settings if there is one."""
     if sys.modules.get("pyspark.sql") is None:
         return open_files(path)
@@ -23,14 +23,14 @@ def files_at(path: str) -> Files:
         spark = SparkSession.active()  # unlike getActiveSession, this also works in other driver threads
     except PySparkException:
         return open_files(path)
-    from sparkdl.backends.spark.hadoop_fs import files_for
+    from sparkdl.backends.spark.hadoop_fs import get_session_filesystem
 
-    return files_for(path, spark)
+    return get_session_filesystem(path, spark)
 
 
 def locate(path: str) -> str:
     """Resolve a path for reading: on Spark's default file system if it exists there, otherwise on the local disk."""
-    if is_remote(path) or not os.path.exists(path) or isinstance(files := files_at(path), LocalFiles):
+    if is_remote(path) or not os.path.exists(path) or isinstance(files := resolve_filesystem(path), LocalFiles):
         return path
     with suppress(OSError):  # for example, no permission to read the same path on HDFS
         if files.exists(path):

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from sparkdl._typing import Array, Label
-from sparkdl.api._filesystem import files_at, locate
+from sparkdl.api._filesystem import locate, resolve_filesystem
 from sparkdl.api.inference import embeddings
 from sparkdl.api.inference.inputs import read_features
-from sparkdl.api.inference.scoring import Outputs, Scorer
+from sparkdl.api.inference.scoring import OutputColumns, Scorer
 from sparkdl.api.inference.single_row import RowEncoder
 from sparkdl.api.inspection.attributions import PERMUTATIONS, Attributions, Explainer
 from sparkdl.api.sources import is_spark_frame
@@ -27,8 +27,8 @@ from sparkdl.data.text.encoders import pack_encoders, restore_encoders
 from sparkdl.errors import DataError, InvalidValueError, ModelFormatError
 from sparkdl.fields import check_choice
 from sparkdl.nn import Layer, Loss, Model, summary
-from sparkdl.nn.summary import Text
-from sparkdl.nn.transforms.quantize import quantized
+from sparkdl.nn.summary import DisplayText
+from sparkdl.nn.transforms.quantize import quantize_model
 from sparkdl.train import History, Metric, Profile
 from sparkdl.train.checkpoint.model_io import ModelState, load_model, model_files, save_model
 
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from sparkdl.api.inspection.report import ModelReport
     from sparkdl.pretrained import Encoder
 
-__all__ = ["TrainedModel", "described", "load"]
+__all__ = ["TrainedModel", "load", "parse_data_info"]
 
 log = logging.getLogger(__name__)
 
@@ -231,7 +231,7 @@ class TrainedModel:
             )
         from sparkdl.api.inference.spark import transform
 
-        outputs = Outputs(prediction, probability, raw, unseen=unseen, plain_types=output_types == "plain")
+        outputs = OutputColumns(prediction, probability, raw, unseen=unseen, plain_types=output_types == "plain")
         explainer = Explainer.create(self._scorer, baseline, target, permutations) if attributions else None
         outputs = replace(outputs, top_k=top_k, attributions=attributions, explainer=explainer)
         return transform(df, replace(self._scorer, outputs=outputs))
@@ -298,7 +298,7 @@ class TrainedModel:
         Returns:
             For each categorical feature that is not hashed, the fraction of rows with an unseen value.
         """
-        scorer = replace(self.tolerant()._scorer, outputs=Outputs("", "", unseen="__sparkdl_unseen"))
+        scorer = replace(self.tolerant()._scorer, outputs=OutputColumns("", "", unseen="__sparkdl_unseen"))
         if not (names := scorer.vocabulary_slices):
             return {}
         if is_spark_frame(data):
@@ -326,7 +326,7 @@ class TrainedModel:
         Returns:
             A new model that can predict and be saved, but cannot be trained further.
         """
-        model, params = quantized(self.model, self.params)
+        model, params = quantize_model(self.model, self.params)
         if not model.constants:
             log.warning("int8 quantization has no effect: the model has no weight matrix of at least 64 x 64.")
         return replace(self, model=model, params=params)
@@ -413,9 +413,9 @@ class TrainedModel:
         Raises:
             DataError: If `data` has no valid rows.
         """
-        from sparkdl.api.inspection.report import report_of
+        from sparkdl.api.inspection.report import build_report
 
-        return report_of(self._scorer, self.history, self.record, data)
+        return build_report(self._scorer, self.history, self.record, data)
 
     def save(self, path: str | os.PathLike[str], overwrite: bool = False) -> None:
         """Save the model as a folder that `sparkdl.load` can read.
@@ -428,7 +428,7 @@ class TrainedModel:
             ConfigError: If the path exists and `overwrite` is false.
         """
         path = os.fspath(path)
-        save_model(files_at(path), path, self._state, overwrite)
+        save_model(resolve_filesystem(path), path, self._state, overwrite)
 
     def files(self) -> dict[str, bytes]:
         """Return the contents of the files that `save` writes, by file name."""
@@ -461,8 +461,8 @@ class TrainedModel:
         path = os.fspath(path)
         sidecar = describe_inputs(self.data, input_dtype)
         proto = export_model(self.model, self.params, self.data, input_dtype)
-        files_at(path).write_bytes(path, proto.SerializeToString())
-        files_at(path).write_bytes(f"{path}.json", json.dumps(sidecar, indent=1).encode())
+        resolve_filesystem(path).write_bytes(path, proto.SerializeToString())
+        resolve_filesystem(path).write_bytes(f"{path}.json", json.dumps(sidecar, indent=1).encode())
 
     @cached_property
     def _row_encoder(self) -> RowEncoder:
@@ -472,7 +472,7 @@ class TrainedModel:
     def _scorer(self) -> Scorer:
         return Scorer(self.model, self.params, self.data)
 
-    def summary(self, cost: bool = False) -> Text:
+    def summary(self, cost: bool = False) -> DisplayText:
         """Summarize the network's layers, output shapes and parameter counts.
 
         Args:
@@ -503,8 +503,8 @@ def load(
         ModelFormatError: If the folder is missing or corrupt, needs an unknown custom class, or has a newer format.
     """
     path = locate(os.fspath(path))
-    state = load_model(files_at(path), path, layers, losses)
-    info, model = restore_encoders(described(state.data, path), state.encoders), state.model
+    state = load_model(resolve_filesystem(path), path, layers, losses)
+    info, model = restore_encoders(parse_data_info(state.data, path), state.encoders), state.model
     classes = None if info.labels is None else len(info.labels.classes)
     try:
         model.loss.check(model.out_shape, classes, None if classes else info.target_shape)
@@ -515,7 +515,7 @@ def load(
     return TrainedModel(model, state.params, info, state.metrics, state.history)
 
 
-def described(data: Any, path: str) -> DataInfo:
+def parse_data_info(data: Any, path: str) -> DataInfo:
     """Parse and validate the `DataInfo` stored with a model or checkpoint, or raise ModelFormatError."""
     try:
         info = DataInfo.from_json(data)

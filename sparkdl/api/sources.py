@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Literal, TypeGuard
 import pyarrow as pa
 
 from sparkdl.backends import Backend, LocalBackend, ProcessBackend, Shards
-from sparkdl.compiled.blas import multiplying_alone
-from sparkdl.data import DataInfo, DataSpec, LabelMap, LocalShards, Placement, Preparation, spool_local
+from sparkdl.compiled.blas import single_threaded_blas
+from sparkdl.data import DataInfo, DataSpec, LabelMap, LocalShards, Placement, Preparation, write_local_shards
 from sparkdl.data.io.files import FileTable, open_files
 from sparkdl.data.stats.grouped_split import write_with_validation
 from sparkdl.data.tabular.column_types import Kind, PretrainedKind
@@ -31,12 +31,12 @@ __all__ = [
     "Detect",
     "Master",
     "Refine",
-    "arrow_rows",
     "as_table",
-    "backend_of",
+    "create_backend",
     "is_spark_frame",
+    "materialize_shards",
     "read_rows",
-    "spooled",
+    "to_arrow_table",
 ]
 
 Master = Literal["threads", "processes"]
@@ -49,7 +49,7 @@ def is_spark_frame(data: object) -> TypeGuard[DataFrame]:
     return isinstance(data, getattr(sys.modules.get("pyspark.sql"), "DataFrame", ()))
 
 
-def backend_of(data: object, workers: int = 0, master: Master | Backend = "threads") -> Backend:
+def create_backend(data: object, workers: int = 0, master: Master | Backend = "threads") -> Backend:
     """Create the Spark backend for a Spark DataFrame, else the local backend `master`. `workers=0` uses all CPUs."""
     if is_spark_frame(data):
         # Imported lazily: Spark Connect needs no JVM gateway, classic Spark no gRPC, and local training neither.
@@ -71,13 +71,13 @@ def as_table(data: object, spec: DataSpec) -> DataSpec:
     """Adapt a spec for a tabular model: each element of a Spark vector or array column becomes its own feature."""
     if not is_spark_frame(data):
         return spec
-    from sparkdl.data.spark.vector_metadata import with_entries
+    from sparkdl.data.spark.vector_metadata import expand_vector_columns
 
-    return with_entries(data, spec)
+    return expand_vector_columns(data, spec)
 
 
 @contextmanager
-def spooled(
+def materialize_shards(
     data: Any,
     spec: DataSpec,
     *,
@@ -110,8 +110,8 @@ def spooled(
     """
     spec = load_encoders(spec)
     if is_spark_frame(data):
-        from sparkdl.backends.spark.broadcast import share_once
-        from sparkdl.data.spark.materialize import spool
+        from sparkdl.backends.spark.broadcast import broadcast_cached
+        from sparkdl.data.spark.materialize import write_shards
         from sparkdl.data.spark.sampling import detect_kinds
         from sparkdl.data.spark.session import parallelism
         from sparkdl.data.spark.vector_metadata import check_attributes, record_attributes
@@ -121,13 +121,13 @@ def spooled(
         ranks = placement(workers or parallelism(data.sparkSession))
         spec = spec if refine is None else refine(spec, partial(detect_kinds, data))
         has_encoder = any(isinstance(kind, PretrainedKind) and kind.encoder for kind in spec.columns.values())
-        share = partial(share_once, data.sparkSession) if has_encoder else None
+        share = partial(broadcast_cached, data.sparkSession) if has_encoder else None
         options: dict[str, Any] = {"valid_df": valid, "labels": labels, "preprocess": preprocess, "share": share}
-        with write_with_validation(lambda split: spool(data, split, ranks, **options), spec) as shards:
+        with write_with_validation(lambda split: write_shards(data, split, ranks, **options), spec) as shards:
             shards.info = record_attributes(data, shards.info)
             if valid is not None:
                 check_attributes(valid, shards.info, spec.read_columns)
-            yield backend_of(data), shards
+            yield create_backend(data), shards
         return
     workers = workers or available_cpus()
     if info is None and preprocess is not None:  # the column types of the model still apply
@@ -136,9 +136,9 @@ def spooled(
         _materialize_locally(
             data, valid, spec, info, placement(workers), refine, labels=labels, preprocess=preprocess
         ) as local,
-        multiplying_alone() if workers > 1 else nullcontext(),  # BLAS threads would compete with the workers
+        single_threaded_blas() if workers > 1 else nullcontext(),  # BLAS threads would compete with the workers
     ):
-        yield backend_of(data, workers, master), local
+        yield create_backend(data, workers, master), local
 
 
 @contextmanager
@@ -159,7 +159,7 @@ def _materialize_locally(
 
         def write(spec: DataSpec, ranks: Placement, **known: Any) -> LocalShards:
             valid_batches = None if held_out is None else _iterate_batches(held_out)
-            shards = spool_local(_iterate_batches(train), spec, ranks, folder, valid=valid_batches, **known)
+            shards = write_local_shards(_iterate_batches(train), spec, ranks, folder, valid=valid_batches, **known)
             if files is not None:
                 shards.info = replace(shards.info, csv=files.choices.options, detected=files.choices.detected)
             return shards
@@ -191,7 +191,7 @@ def read_rows(data: object, info: DataInfo, labelled: bool = False) -> Iterator[
 
 def _open(data: object, spec: DataSpec, info: DataInfo | None, like: FileTable | None = None) -> FileTable | pa.Table:
     if not isinstance(data, str | os.PathLike):
-        return arrow_rows(data, spec.read_columns)
+        return to_arrow_table(data, spec.read_columns)
     files = open_files(data, spec=spec, info=info, like=like, columns=spec.read_columns)
     files.require(spec.read_columns, data)
     return files
@@ -201,7 +201,7 @@ def _iterate_batches(table: FileTable | pa.Table) -> Iterator[pa.RecordBatch]:
     return table.batches() if isinstance(table, FileTable) else iter(table.to_batches())
 
 
-def arrow_rows(data: Any, needed: Sequence[str] = ()) -> pa.Table:
+def to_arrow_table(data: Any, needed: Sequence[str] = ()) -> pa.Table:
     """Convert in-memory data to an Arrow table. From a pandas DataFrame, only the `needed` columns are converted.
 
     Raises:

@@ -11,13 +11,13 @@ from sparkdl.data import DataInfo, Handle, Placement
 from sparkdl.storage.files import Files
 
 __all__ = [
+    "AdaptiveTimeout",
     "Backend",
+    "BroadcastRef",
     "Endpoint",
     "GroupId",
     "Member",
-    "Pace",
     "Peers",
-    "Remote",
     "ScheduledPeers",
     "Shards",
     "Slots",
@@ -30,7 +30,7 @@ T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 
-class Remote(Protocol[T_co]):
+class BroadcastRef(Protocol[T_co]):
     """A value that the driver has shared with the workers. It is pickled as a small reference."""
 
     @property
@@ -75,7 +75,7 @@ class Slots(NamedTuple):
         return self.limit if self.dynamic else self.tasks
 
 
-class Pace:
+class AdaptiveTimeout:
     """An adaptive timeout that detects hung tasks from the durations of earlier, similar tasks.
 
     Args:
@@ -200,7 +200,7 @@ class Backend(Protocol):
     def files(self, path: str) -> Files:
         """Return the file system with which the driver accesses `path`."""
 
-    def share(self, value: T) -> AbstractContextManager[Remote[T]]:
+    def share(self, value: T) -> AbstractContextManager[BroadcastRef[T]]:
         """Make `value` available to the workers until the returned context exits."""
 
     def tree_aggregate(
@@ -209,7 +209,7 @@ class Backend(Protocol):
         fn: Callable[[Handle], T],
         plus: Callable[[T, T], T],
         depth: int,
-        pace: Pace | None = None,
+        pace: AdaptiveTimeout | None = None,
     ) -> T:
         """Apply a function to every shard and reduce the results in a tree.
 
@@ -237,10 +237,10 @@ class Backend(Protocol):
     def slots(self) -> Slots:
         """Return the current task slots."""
 
-    def slots_meanwhile(self) -> int | None:
+    def poll_slot_count(self) -> int | None:
         """Return the total slot count while ranks are running, or None if it cannot be queried then."""
 
-    def heal(self, shards: Shards, missing: bool = True) -> None:
+    def rebuild_shards(self, shards: Shards, missing: bool = True) -> None:
         """Rebuild shards after a failure.
 
         Args:

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from sparkdl.backends.base import Endpoint, GroupId, Member, Peers, Remote, Shards, Slots
+from sparkdl.backends.base import BroadcastRef, Endpoint, GroupId, Member, Peers, Shards, Slots
 from sparkdl.backends.errors import WorkerExitError
 from sparkdl.backends.rendezvous import connect_member
 from sparkdl.backends.threads import LocalBackend
@@ -64,14 +64,14 @@ class ProcessBackend(LocalBackend):
         return Slots(None, within="host" if self._prepare is None else "cluster")  # it may switch namespaces
 
     @contextmanager
-    def share(self, value: T) -> Iterator[Remote[T]]:
+    def share(self, value: T) -> Iterator[BroadcastRef[T]]:
         """Share `value` with the workers while the context is open. Large arrays become memory-mapped files."""
         if not isinstance(value, np.ndarray) or value.nbytes < IN_FILE_BYTES:
             with super().share(value) as held:
                 yield held
             return
         with tempfile.TemporaryDirectory(prefix="sparkdl-array-") as folder:
-            large: Remote[Any] = _LargeArray(value, os.path.join(folder, "array"))
+            large: BroadcastRef[Any] = _LargeArray(value, os.path.join(folder, "array"))
             del value  # or this frame would keep it in memory
             yield large
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from sparkdl.backends.base import Endpoint, GroupId, Member
 from sparkdl.comm import AllGather, Transport, TransportOptions, connect
 
-__all__ = ["connect_member", "toward_driver"]
+__all__ = ["connect_member", "route_to_driver"]
 
 
 def connect_member(
@@ -27,12 +27,12 @@ def connect_member(
         group.secret,
         job_id=group.job_id,
         attempt=group.attempt,
-        options=toward_driver(options, driver_host),
+        options=route_to_driver(options, driver_host),
         peers=peers,
     )
 
 
-def toward_driver(options: TransportOptions, driver_host: str) -> TransportOptions:
+def route_to_driver(options: TransportOptions, driver_host: str) -> TransportOptions:
     """Return options that listen on the interface routed to the driver, unless they already select one."""
     chosen = options.interface or options.cidr or options.route_to
     return options if chosen else replace(options, route_to=driver_host)

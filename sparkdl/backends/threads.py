@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from sparkdl.backends.base import Endpoint, GroupId, Member, Pace, Peers, Remote, Shards, Slots
+from sparkdl.backends.base import AdaptiveTimeout, BroadcastRef, Endpoint, GroupId, Member, Peers, Shards, Slots
 from sparkdl.comm import AllGather, Transport, TransportOptions, in_process_group
 from sparkdl.data import Handle, LocalShards, Placement
 from sparkdl.errors import InvalidValueError
@@ -52,7 +52,7 @@ class LocalBackend:
         return open_files(path)
 
     @contextmanager
-    def share(self, value: T) -> Iterator[Remote[T]]:
+    def share(self, value: T) -> Iterator[BroadcastRef[T]]:
         """Yield a reference to `value`, without copying it."""
         yield _LocalValue(value)
 
@@ -62,7 +62,7 @@ class LocalBackend:
         fn: Callable[[Handle], T],
         plus: Callable[[T, T], T],
         depth: int,
-        pace: Pace | None = None,
+        pace: AdaptiveTimeout | None = None,
     ) -> T:
         """Apply `fn` to every shard and combine the results in order. `depth` and `pace` are ignored."""
         with ThreadPoolExecutor(self.threads) as pool:
@@ -77,10 +77,10 @@ class LocalBackend:
         """Return unlimited slots, since a thread is started for every rank."""
         return Slots(None, within="process")
 
-    def slots_meanwhile(self) -> None:
+    def poll_slot_count(self) -> None:
         """Return None, since local workers are never short of slots."""
 
-    def heal(self, shards: Shards, missing: bool = True) -> None:
+    def rebuild_shards(self, shards: Shards, missing: bool = True) -> None:
         """Do nothing, since local shards are not lost when a worker fails."""
 
     def spread(self, shards: Shards, placement: Placement | int) -> Shards:

@@ -22,10 +22,10 @@ from sparkdl.cli.command import add_reader_options, parse_columns
 from sparkdl.config import DataConfig
 from sparkdl.credentials import redact
 from sparkdl.data import DataFiles
-from sparkdl.data.io.arrow import is_list, is_number, is_text, is_vector, is_whole, plain
+from sparkdl.data.io.arrow import fits_int64, is_list, is_number, is_text, is_vector, logical_type
 from sparkdl.data.io.files import open_files
 from sparkdl.data.schema import check_columns
-from sparkdl.data.spark.columns import named_column
+from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.files import read_files
 from sparkdl.data.tabular.column_types import infer, kind_to_json
 from sparkdl.data.text.detection import detect_kind
@@ -121,7 +121,7 @@ def infer_config(args: argparse.Namespace, spark: SparkSession | None, data: Dat
             f"{data.train} has no usable feature besides the label {label!r}. Features must be numbers, strings, "
             "timestamps or lists. For images, write a configuration file that sets data.image."
         )
-    dtype, several = plain(sample[spec.label_columns[0]].type), len(spec.label_columns) > 1
+    dtype, several = logical_type(sample[spec.label_columns[0]].type), len(spec.label_columns) > 1
     tags = is_list(dtype) and is_text(dtype.value_type)
     if args.task or tags:
         regression = args.task == "regression"
@@ -150,7 +150,7 @@ def _read_sample(spark: SparkSession | None, data: DataConfig) -> tuple[pa.Table
 
     def collect_labels() -> Iterable[Sequence[Any]]:
         for label in labels:
-            distinct = rows.select(named_column(label).alias("label")).dropna().distinct()
+            distinct = rows.select(quote_column(label).alias("label")).dropna().distinct()
             yield [row[0] for row in distinct.limit(MAX_INTEGER_CLASSES + 1).collect()]
 
     return to_arrow(rows.limit(SAMPLE_ROWS)), collect_labels()
@@ -164,14 +164,14 @@ def _infer_column_type(name: str, values: pa.ChunkedArray, *, alone: bool) -> di
     """Return a column's entry for [data.columns], or None if the column cannot be a feature."""
     if detected := detect_kind(values):
         return {"kind": kind_to_json(detected)["kind"]}
-    dtype = plain(values.type)
+    dtype = logical_type(values.type)
     if alone and is_vector(dtype):
         return {"kind": "array"}
-    if is_list(dtype) and (is_number(element := plain(dtype.value_type)) or is_text(element)):
+    if is_list(dtype) and (is_number(element := logical_type(dtype.value_type)) or is_text(element)):
         lengths = pc.min_max(pc.list_value_length(values)).as_py()
         if alone and is_number(element) and lengths["min"] == lengths["max"]:
             return {"kind": "array"}
-        kind = "categories" if is_text(element) or is_whole(element) else "sequence"
+        kind = "categories" if is_text(element) or fits_int64(element) else "sequence"
         return {"kind": kind, "length": min(lengths["max"] or 1, MAX_LIST_LENGTH)}
     try:
         return {"kind": kind_to_json(infer(name, dtype))["kind"]}

@@ -17,10 +17,10 @@ from typing import Any
 
 from pyspark.sql import SparkSession
 
-from sparkdl.backends.spark.errors import own_error
+from sparkdl.backends.spark.errors import translate_spark_error
 from sparkdl.cli.spark_install import find_conf_folder
 from sparkdl.credentials import redact, redact_text
-from sparkdl.data.spark.session import is_connect, use_own_python
+from sparkdl.data.spark.session import is_connect, use_driver_python
 from sparkdl.errors import ConfigError, Interrupted, SparkdlError
 
 __all__ = [
@@ -30,14 +30,14 @@ __all__ = [
     "add_master_option",
     "add_model_options",
     "add_reader_options",
+    "add_verbose_option",
     "create_parser",
     "import_code",
-    "options",
     "parse_columns",
+    "parse_worker_counts",
     "quiet_jvm_environment",
     "run_job",
-    "session",
-    "sizes",
+    "start_session",
 ]
 
 MAX_WORKERS = 1 << 16
@@ -50,11 +50,11 @@ def create_parser(description: str | None, *, prog: str | None = None) -> argpar
     parser = argparse.ArgumentParser(
         prog, description=description, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    options(parser)
+    add_verbose_option(parser)
     return parser
 
 
-def options(parser: argparse.ArgumentParser) -> None:
+def add_verbose_option(parser: argparse.ArgumentParser) -> None:
     """Add the `--verbose` option."""
     parser.add_argument("--verbose", action="store_true", help="show detailed logs and tracebacks")
 
@@ -108,7 +108,7 @@ def parse_columns(text: str) -> tuple[str, ...]:
     return tuple(name.strip() for name in text.split(","))
 
 
-def sizes(text: str) -> list[int]:
+def parse_worker_counts(text: str) -> list[int]:
     """Parse worker counts such as "8,64", "8..4096" (doubling) or "4..16:4" (step 4) into a sorted list."""
     counts: set[int] = set()
     try:
@@ -150,7 +150,7 @@ def quiet_jvm_environment() -> dict[str, str]:
     return {"SPARK_SUBMIT_OPTS": f"{current} -Dlog4j2.configurationFile={properties.as_uri()}".strip()}
 
 
-def session(name: str, master: str | None = None) -> SparkSession:
+def start_session(name: str, master: str | None = None) -> SparkSession:
     """Get or create the Spark session of a command. Spark runs locally unless a master is configured."""
     level = "WARN" if logging.getLogger().isEnabledFor(logging.INFO) else "OFF"
     builder = SparkSession.builder.appName(name)
@@ -162,7 +162,7 @@ def session(name: str, master: str | None = None) -> SparkSession:
         # PySpark's default, "pyspark-shell", would turn on a progress bar that overwrites ours.
         builder = builder.config("spark.ui.showConsoleProgress", "false")
     spark = builder.getOrCreate()
-    use_own_python(spark)
+    use_driver_python(spark)
     if threading.current_thread() is threading.main_thread():  # Spark's SIGINT handler is not reentrant
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if not is_connect(spark):
@@ -222,7 +222,7 @@ def run_job(main: Callable[[argparse.Namespace], int], args: argparse.Namespace,
         print(f"stopped: {e}" if str(e) else "stopped", file=sys.stderr)
         return INTERRUPT_CODE
     except Exception as e:
-        error = own_error(e)
+        error = translate_spark_error(e)
         if args.verbose:
             logging.getLogger(__name__).error("the command failed\n%s", redact_text(traceback.format_exc()))
         print(f"error: {redact_text(str(error))}", file=sys.stderr)

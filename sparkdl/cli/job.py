@@ -12,25 +12,25 @@ import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructType
 
-from sparkdl.api._filesystem import files_at, locate
-from sparkdl.api.model import TrainedModel, described
-from sparkdl.api.training.from_config import checkpoint_plan, fit_config
+from sparkdl.api._filesystem import locate, resolve_filesystem
+from sparkdl.api.model import TrainedModel, parse_data_info
+from sparkdl.api.training.from_config import build_checkpoint_config, fit_config
 from sparkdl.backends.spark.hadoop_fs import spark_path
 from sparkdl.cli.saving import METRICS, check_model, check_output, find_legacy_metrics, save, save_report
 from sparkdl.config import Config, DataConfig, TrackingConfig, to_dict
 from sparkdl.credentials import redact
 from sparkdl.data import DataFiles, DataInfo, synthetic
-from sparkdl.data.io.files import existing
+from sparkdl.data.io.files import require_local_path
 from sparkdl.data.io.options import detect_format
 from sparkdl.data.spark.files import read_files
-from sparkdl.data.spark.materialize import packing_of
+from sparkdl.data.spark.materialize import resolve_packing
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
 from sparkdl.errors import ConfigError, SparkdlError
 from sparkdl.nn import parameter_table, summary
 from sparkdl.storage.filesystems import is_remote
 from sparkdl.storage.records import write_json
 from sparkdl.tracking import MlflowRun, TensorBoard, Tracker
-from sparkdl.train import INTERRUPTED, Callback, HistoryFile, Progress, Task
+from sparkdl.train import INTERRUPTED, Callback, FitSpec, HistoryFile, Progress
 from sparkdl.train.checkpoint.warm_start import read_weights
 from sparkdl.versions import create_dataframe
 
@@ -40,9 +40,9 @@ __all__ = [
     "finish",
     "format_config",
     "format_network",
-    "format_of",
+    "infer_file_format",
+    "open_splits",
     "read",
-    "sources",
     "train",
 ]
 
@@ -86,12 +86,12 @@ def format_config(config: Config) -> str:
     )
 
 
-def format_network(task: Task, parameters: bool = False) -> str:
+def format_network(task: FitSpec, parameters: bool = False) -> str:
     """Format the layer summary and, if `parameters` is true, the list of parameter arrays."""
     return summary(task.model) + (f"\n\n{parameter_table(task.model)}" if parameters else "")
 
 
-def train(config: Config, spark: SparkSession | None, on_start: Callable[[Task], None] | None = None) -> JobOutcome:
+def train(config: Config, spark: SparkSession | None, on_start: Callable[[FitSpec], None] | None = None) -> JobOutcome:
     """Train, save and test a model. An interrupted run leaves only its checkpoint.
 
     Args:
@@ -105,16 +105,18 @@ def train(config: Config, spark: SparkSession | None, on_start: Callable[[Task],
     """
     data, output = config.data, config.output
     check_output(output)
-    rows, valid, test = sources(data, spark, weights=config.model.weights)
+    rows, valid, test = open_splits(data, spark, weights=config.model.weights)
     checkpoints = config.checkpoint.folder
-    history: list[Callback] = [HistoryFile(output.history, files_at(output.history))] if output.history else []
+    history: list[Callback] = (
+        [HistoryFile(output.history, resolve_filesystem(output.history))] if output.history else []
+    )
     trackers = create_trackers(config.tracking)
     model = fit_config(
         config,
         rows,
         valid=valid,
         weights=config.model.weights,
-        checkpoints=None if checkpoints is None else checkpoint_plan(config, checkpoints),
+        checkpoints=None if checkpoints is None else build_checkpoint_config(config, checkpoints),
         callbacks=[*history, *trackers, Progress()],
         on_start=partial(_on_start, output.model, on_start),
     )
@@ -162,7 +164,7 @@ def finish(config: Config, model: TrainedModel, test: Any) -> JobOutcome:
         raise type(e)(f"Evaluation on data.test failed: {e} The trained model was saved to {output.model}.") from e
     finally:
         for path in filter(None, (metrics_path, find_legacy_metrics(output))):
-            write_json(files_at(path), path, metrics)
+            write_json(resolve_filesystem(path), path, metrics)
     report_path = None if output.model is None else save_report(model, output.model, test)
     return JobOutcome(model, metrics, output.model, metrics_path, checkpoints, report_path)
 
@@ -180,27 +182,27 @@ def read(
     """
     if spark is None:
         if not is_remote(path):
-            existing(path)  # report a missing test set before training
+            require_local_path(path)  # report a missing test set before training
         return DataFiles(path, form, options or {})
     path = spark_path(path, spark)
     if schema is None:
         return read_files(spark, path, form, options)
-    return spark.read.load(path, form or format_of(path), schema, **{"header": True, **(options or {})})
+    return spark.read.load(path, form or infer_file_format(path), schema, **{"header": True, **(options or {})})
 
 
-def format_of(path: str) -> str:
+def infer_file_format(path: str) -> str:
     """Return the file format implied by the extension of `path`, defaulting to Parquet."""
     return detect_format([path]) or "parquet"
 
 
-def _on_start(path: str | None, then: Callable[[Task], None] | None, task: Task) -> None:
+def _on_start(path: str | None, then: Callable[[FitSpec], None] | None, task: FitSpec) -> None:
     if path is not None:
         check_model(task, path)
     if then is not None:
         then(task)
 
 
-def sources(data: DataConfig, spark: SparkSession | None, *, weights: str | None = None) -> tuple[Any, Any, Any]:
+def open_splits(data: DataConfig, spark: SparkSession | None, *, weights: str | None = None) -> tuple[Any, Any, Any]:
     """Open the training, validation and test data. Splits that are not configured are None.
 
     When fine-tuning the model at `weights`, text files are parsed with that model's column types.
@@ -221,13 +223,13 @@ def sources(data: DataConfig, spark: SparkSession | None, *, weights: str | None
     train = open_split(data.train)
     valid, test = open_split(data.valid, train), open_split(data.test, train)
     if isinstance(test, DataFrame):
-        packing_of(test, data.spec)  # report a missing test column before training
+        resolve_packing(test, data.spec)  # report a missing test column before training
     return train, valid, test
 
 
 def _read_data_info(weights: str) -> DataInfo | None:
-    saved = read_weights(files_at(weights), weights)
-    return described(saved.data, saved.path) if saved.data else None
+    saved = read_weights(resolve_filesystem(weights), weights)
+    return parse_data_info(saved.data, saved.path) if saved.data else None
 
 
 def _generate_rows(rows: int, data: DataConfig) -> pa.Table:

@@ -13,19 +13,19 @@ from pyspark.sql import Column, DataFrame, DataFrameWriter, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
-from sparkdl.api._filesystem import files_at
-from sparkdl.backends.spark.errors import readable_errors
+from sparkdl.api._filesystem import resolve_filesystem
+from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.backends.spark.hadoop_fs import spark_path
 from sparkdl.data import DataInfo
 from sparkdl.data.io.options import merge_options
 from sparkdl.data.schema import check_columns
-from sparkdl.data.spark.columns import named_column
+from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.files import read_files
 from sparkdl.errors import ConfigError
-from sparkdl.storage.files import Files, aside
-from sparkdl.storage.folders import replaced_folder
+from sparkdl.storage.files import Files, make_temporary_path
+from sparkdl.storage.folders import replace_folder
 
-__all__ = ["Output", "read_for", "write"]
+__all__ = ["Output", "read_for_model", "write"]
 
 FILES = ("parquet", "csv", "json", "orc", "avro", "text", "xml")  # other formats are tables with a transaction log
 # By default Spark escapes quotes with a backslash and trims values, unlike RFC 4180.
@@ -61,11 +61,11 @@ class Output:
         """Raise ConfigError if the settings conflict, or if the path exists and `overwrite` is not set."""
         if self.single_file and (self.partition_by or self.format not in FILES):
             raise ConfigError(f"Partitioned output and table formats need a folder, but {self.path} names a file.")
-        if not self.overwrite and files_at(self.path).exists(self.path):
+        if not self.overwrite and resolve_filesystem(self.path).exists(self.path):
             raise ConfigError(f"{self.path} exists. Choose another output path, or pass --overwrite.")
 
 
-def read_for(
+def read_for_model(
     info: DataInfo, spark: SparkSession, path: str, form: str | None = None, options: Mapping[str, Any] | None = None
 ) -> DataFrame:
     """Read files in the format `form`, using the column types and reader choices of the model that `info` describes."""
@@ -93,8 +93,8 @@ def write(scored: DataFrame, inputs: Sequence[str], output: Output) -> None:
         if name not in names:
             raise ConfigError(f"--partition-by must name one of the output columns {', '.join(names)}; got {name!r}.")
     writer = _create_writer(scored, names, output)
-    files, path = files_at(output.path), spark_path(output.path, scored.sparkSession)
-    with readable_errors():
+    files, path = resolve_filesystem(output.path), spark_path(output.path, scored.sparkSession)
+    with translate_spark_errors():
         if output.single_file:
             _write_single_file(writer, files, path)
         elif output.format not in FILES:
@@ -105,7 +105,7 @@ def write(scored: DataFrame, inputs: Sequence[str], output: Output) -> None:
             _check_partition_folders(files.listdir(path), output)
             writer.option("partitionOverwriteMode", "dynamic").mode("overwrite").save(path)
         else:
-            with replaced_folder(files, path) as draft:
+            with replace_folder(files, path) as draft:
                 writer.save(draft)
 
 
@@ -123,7 +123,7 @@ def _create_writer(scored: DataFrame, names: Sequence[str], output: Output) -> D
 
 
 def _format_column(column: T.StructField, flatten: bool, escape_formulas: bool) -> Column:
-    value, data_type = named_column(column.name), column.dataType
+    value, data_type = quote_column(column.name), column.dataType
     if isinstance(data_type, VectorUDT):
         value, data_type = F.when(value.isNotNull(), vector_to_array(value)), T.ArrayType(T.DoubleType())
     if flatten and isinstance(data_type, T.ArrayType | T.MapType | T.StructType):
@@ -135,7 +135,7 @@ def _format_column(column: T.StructField, flatten: bool, escape_formulas: bool) 
 
 def _write_single_file(writer: DataFrameWriter, files: Files, path: str) -> None:
     """Write to a temporary folder, then move its only part file to `path`."""
-    draft = aside(path)
+    draft = make_temporary_path(path)
     try:
         writer.option("maxRecordsPerFile", 0).save(draft)
     except BaseException:

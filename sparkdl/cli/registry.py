@@ -12,17 +12,17 @@ from typing import Any
 
 from sparkdl._compat import upgrade_keys
 from sparkdl._text import format_table
-from sparkdl.cli.command import options, session
+from sparkdl.cli.command import add_verbose_option, start_session
 from sparkdl.config import load
 from sparkdl.credentials import is_masked, redact
 from sparkdl.errors import ConfigError
 from sparkdl.lake.partitions.manifest import Manifest
-from sparkdl.lake.registry.mlflow import mirror
+from sparkdl.lake.registry.mlflow import sync_champion_alias
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.storage.files import list_folder
 from sparkdl.storage.filesystems import OBJECT_SCHEMES, is_remote
 
-__all__ = ["add_registry_commands", "open_registry", "registry_text"]
+__all__ = ["add_registry_commands", "open_registry", "run_registry_command"]
 
 log = logging.getLogger(__name__)
 
@@ -52,11 +52,11 @@ def add_registry_commands(commands: Any) -> argparse.ArgumentParser:
         if name == "rollback":
             command.add_argument("--to", metavar="VERSION", help="default: the production version's parent")
             command.add_argument("--reason", default="rolled back", help="text for the promotion log")
-        options(command)
+        add_verbose_option(command)
     return registry
 
 
-def registry_text(args: argparse.Namespace) -> str:
+def run_registry_command(args: argparse.Namespace) -> str:
     """Run a `registry` subcommand and return its output."""
     registry = open_registry(args.registry)
     if args.command == "list":
@@ -88,7 +88,7 @@ def open_registry(place: str) -> Registry:
             raise ConfigError(f"{place} has no [registry] section. Pass the registry's folder instead.")
         place = posixpath.join(config.registry.path, config.registry.name)
     if _needs_spark(place):
-        session("sparkdl registry")
+        start_session("sparkdl registry")
     registry = Registry.at(*posixpath.split(place.rstrip("/")))
     if registry.latest() is None:
         files = registry.files
@@ -117,7 +117,7 @@ def _sync_mlflow(registry: Registry, version: Version, argument: str) -> None:
             version.name,
         )
     elif uri:
-        mirror(registry, uri)
+        sync_champion_alias(registry, uri)
 
 
 def _get_version(registry: Registry, name: str | None) -> Version:

@@ -12,12 +12,12 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.api._filesystem import files_at
+from sparkdl.api._filesystem import resolve_filesystem
 from sparkdl.api.model import TrainedModel
 from sparkdl.config import OutputConfig
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.nn.codec import encode
-from sparkdl.train import Task
+from sparkdl.train import FitSpec
 from sparkdl.train.checkpoint.model_io import FILES, model_exists
 
 __all__ = ["check_model", "check_output", "find_legacy_metrics", "save", "save_report"]
@@ -39,8 +39,8 @@ def check_output(output: OutputConfig) -> None:
             "Choose another path."
         )
     existing = {
-        "model": output.model is not None and model_exists(files_at(output.model), output.model),
-        "metrics": output.metrics is not None and files_at(output.metrics).exists(output.metrics),
+        "model": output.model is not None and model_exists(resolve_filesystem(output.model), output.model),
+        "metrics": output.metrics is not None and resolve_filesystem(output.metrics).exists(output.metrics),
     }
     for name, exists in existing.items():
         if exists and not output.overwrite:
@@ -50,14 +50,14 @@ def check_output(output: OutputConfig) -> None:
 
 def _holds_other_files(path: str, output: OutputConfig) -> bool:
     try:
-        names = {name for name in files_at(path).listdir(path) if not name.startswith(".")}
+        names = {name for name in resolve_filesystem(path).listdir(path) if not name.startswith(".")}
     except OSError:
-        return files_at(path).exists(path)
+        return resolve_filesystem(path).exists(path)
     own = {posixpath.basename(file) for file in (output.history, output.metrics, METRICS, REPORT) if file}
     return names.isdisjoint(FILES) and not names <= own
 
 
-def check_model(task: Task, path: str) -> None:
+def check_model(task: FitSpec, path: str) -> None:
     """Raise ConfigError before training if the network cannot be serialized or the disk is too full."""
     try:
         for part in (task.model.net, task.model.loss):
@@ -65,7 +65,7 @@ def check_model(task: Task, path: str) -> None:
     except ValueError as e:
         raise ConfigError(f"output.model: {e}") from e
     size = task.model.layout.size * np.dtype(task.training.dtype).itemsize
-    if (room := files_at(path).room(path)) < size:
+    if (room := resolve_filesystem(path).room(path)) < size:
         raise ConfigError(
             f"output.model: the model takes {size / 1e6:,.1f} MB, but {path} has {room / 1e6:,.1f} MB free. "
             "Free disk space or choose another path."
@@ -106,7 +106,7 @@ def find_legacy_metrics(output: OutputConfig) -> str | None:
     metrics = _read_json(path)
     if not isinstance(metrics, dict) or not {"train.epoch", "train.step", "train.seconds"} <= metrics.keys():
         return None
-    for other in {"", *files_at(path).listdir(folder or ".")} - {name}:
+    for other in {"", *resolve_filesystem(path).listdir(folder or ".")} - {name}:
         match _read_json(posixpath.join(folder, other, "history.json")):
             case [*_, {"seconds": seconds}] if seconds == metrics["train.seconds"]:
                 return None
@@ -115,7 +115,7 @@ def find_legacy_metrics(output: OutputConfig) -> str | None:
 
 def _read_json(path: str) -> Any:
     try:
-        return json.loads(files_at(path).read_bytes(path))
+        return json.loads(resolve_filesystem(path).read_bytes(path))
     except (OSError, ValueError):
         return None
 

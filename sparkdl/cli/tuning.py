@@ -7,11 +7,11 @@ from typing import NamedTuple
 
 from pyspark.sql import SparkSession
 
-from sparkdl.cli.job import JobOutcome, finish, sources
+from sparkdl.cli.job import JobOutcome, finish, open_splits
 from sparkdl.cli.saving import check_output
 from sparkdl.config import Config
 from sparkdl.train import INTERRUPTED
-from sparkdl.tuning import Search, TrialSettings, run_search
+from sparkdl.tuning import SearchResult, TrialSettings, run_search
 from sparkdl.tuning.journal import TrialRecord
 
 __all__ = ["TuneOutcome", "run_tuning"]
@@ -20,7 +20,7 @@ __all__ = ["TuneOutcome", "run_tuning"]
 class TuneOutcome(NamedTuple):
     """Result of `sparkdl tune`. `job` is None if the search was interrupted and no model was saved."""
 
-    search: Search
+    search: SearchResult
     job: JobOutcome | None
 
     def report(self) -> str:
@@ -38,7 +38,7 @@ def run_tuning(config: Config, spark: SparkSession | None, on_trial: Callable[[T
     """
     data, model = config.data, config.model
     check_output(config.output)
-    rows, valid, test = sources(data, spark, weights=config.model.weights)
+    rows, valid, test = open_splits(data, spark, weights=config.model.weights)
     search = run_search(
         TrialSettings.of_config(config),
         config.tune,
@@ -47,7 +47,7 @@ def run_tuning(config: Config, spark: SparkSession | None, on_trial: Callable[[T
         classes=data.classes,
         weights=model.weights,
         freeze=model.freeze,
-        master="processes" if config.training.master == "processes" else "threads",
+        master="processes" if config.training.backend == "processes" else "threads",
         on_trial=on_trial,
     )
     return TuneOutcome(search, None if search.stop_reason == INTERRUPTED else finish(config, search.model, test))

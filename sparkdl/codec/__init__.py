@@ -1,18 +1,18 @@
 """Conversion between dataclasses and plain data, shared by configurations, saved models and Spark ML params."""
 
 from sparkdl.codec.annotations import ConfigKey, Inline, describe_type, list_keys, split_annotated, split_union
-from sparkdl.codec.location import Overridden, Where, format_value, resolve_path
-from sparkdl.codec.schema import Codec, Named, NotSerializableError, Schema
+from sparkdl.codec.location import ConfigLocation, Overridden, format_value, resolve_path
+from sparkdl.codec.schema import Codec, NamedVariants, NotSerializableError, Schema
 
 __all__ = [
     "Codec",
     "ConfigKey",
+    "ConfigLocation",
     "Inline",
-    "Named",
+    "NamedVariants",
     "NotSerializableError",
     "Overridden",
     "Schema",
-    "Where",
     "describe_type",
     "format_value",
     "list_keys",

@@ -29,7 +29,7 @@ class Overridden(NamedTuple):
     keys: set[str]
 
 
-class Where(NamedTuple):
+class ConfigLocation(NamedTuple):
     """The location of a value in a configuration. Its methods build errors that name this location.
 
     Args:
@@ -53,7 +53,7 @@ class Where(NamedTuple):
         """The term for a mapping in messages: "a dict" in Python, "a table" in TOML."""
         return "a dict" if self.python else "a table"
 
-    def at(self, name: str | int) -> Where:
+    def at(self, name: str | int) -> ConfigLocation:
         """Return the location of a child key or list index."""
         key = f"{self.key}[{name}]" if isinstance(name, int) else f"{self.key}.{name}".removeprefix(".")
         return self._replace(key=key)

@@ -28,7 +28,7 @@ from sparkdl.codec.annotations import (
     split_annotated,
     split_union,
 )
-from sparkdl.codec.location import Where, format_choices, format_value, resolve_path
+from sparkdl.codec.location import ConfigLocation, format_choices, format_value, resolve_path
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import PATH, Interval
 
@@ -39,7 +39,7 @@ class NotSerializableError(InvalidValueError):
     """An object cannot be converted to plain data, because its class is not registered or a field holds code."""
 
 
-class Named(NamedTuple):
+class NamedVariants(NamedTuple):
     """A family of classes selected by name, written as `"adam"` or as `{"name": "adam", "lr": 0.01}`.
 
     Args:
@@ -53,9 +53,9 @@ class Named(NamedTuple):
     classes: Mapping[str, Any]
     tag: str = "name"
     usual: str | None = None
-    find_custom: Callable[[str, Where], type] | None = None
+    find_custom: Callable[[str, ConfigLocation], type] | None = None
 
-    def infer_name(self, table: Mapping[str, Any], where: Where) -> str:
+    def infer_name(self, table: Mapping[str, Any], where: ConfigLocation) -> str:
         """Return the default name.
 
         Args:
@@ -72,7 +72,7 @@ class Named(NamedTuple):
             raise where.at(self.tag).required(format_choices(matching, python=where.python))
         return self.usual
 
-    def find_class(self, name: object, where: Where) -> type[Any]:
+    def find_class(self, name: object, where: ConfigLocation) -> type[Any]:
         """Return the class with this name.
 
         Args:
@@ -100,7 +100,7 @@ class Named(NamedTuple):
             return f"{cls.__module__}:{cls.__qualname__}"
         raise NotSerializableError(f"{cls.__module__}.{cls.__qualname__} cannot be written as data: {reason}.")
 
-    def drop_stale_keys(self, name: str, arguments: Mapping[str, Any], where: Where) -> dict[str, Any]:
+    def drop_stale_keys(self, name: str, arguments: Mapping[str, Any], where: ConfigLocation) -> dict[str, Any]:
         """Drop the arguments that the file set for a class that an override has replaced with `name`."""
         if where.key not in where.overridden:
             return dict(arguments)
@@ -118,7 +118,7 @@ class Codec(NamedTuple):
         write: Converts the object to plain data.
     """
 
-    read: Callable[[Any, Where], Any]
+    read: Callable[[Any, ConfigLocation], Any]
     write: Callable[[Any], Any]
 
 
@@ -133,8 +133,8 @@ class Schema:
         omit_defaults: Whether `dump` leaves out fields that have their default value.
     """
 
-    choices: Mapping[Any, Named | Codec] = field(default_factory=dict)
-    tagged: Named | None = field(default=None, kw_only=True)
+    choices: Mapping[Any, NamedVariants | Codec] = field(default_factory=dict)
+    tagged: NamedVariants | None = field(default=None, kw_only=True)
     omit_defaults: bool = field(default=False, kw_only=True)
 
     def from_python(self, kind: Any, value: Any, name: str) -> Any:
@@ -151,11 +151,11 @@ class Schema:
         Raises:
             ConfigError: If a key is unknown or missing, or a value is invalid.
         """
-        where = Where("", name, python=True)
+        where = ConfigLocation("", name, python=True)
         where.check_depth(value)
         return self.convert(kind, upgrade_keys(value, name) if isinstance(value, Mapping) else value, where)
 
-    def build(self, cls: type[T], table: Mapping[str, Any], where: Where) -> T:
+    def build(self, cls: type[T], table: Mapping[str, Any], where: ConfigLocation) -> T:
         """Construct a dataclass from a mapping.
 
         Args:
@@ -181,7 +181,7 @@ class Schema:
                 raise where.at(name).required(describe_type(key.kind, python=where.python))
         return self._construct(cls, values, (), where)
 
-    def convert(self, kind: Any, value: Any, where: Where) -> Any:
+    def convert(self, kind: Any, value: Any, where: ConfigLocation) -> Any:
         """Convert plain data to the annotation `kind`.
 
         Args:
@@ -270,10 +270,10 @@ class Schema:
             return {f.name: ConfigKey((f.name,), Any, get_default(f) is MISSING) for f in fields(cls) if f.init}
         return list_keys(cls)
 
-    def _find_choice(self, kind: Any) -> Named | Codec | None:
+    def _find_choice(self, kind: Any) -> NamedVariants | Codec | None:
         return self.choices.get(split_annotated(kind)[0])
 
-    def _convert_choice(self, choice: Named | Codec, value: Any, where: Where) -> Any:
+    def _convert_choice(self, choice: NamedVariants | Codec, value: Any, where: ConfigLocation) -> Any:
         if isinstance(choice, Codec):
             return choice.read(value, where)
         if type(value) in choice.classes.values():
@@ -284,7 +284,7 @@ class Schema:
         name = arguments.pop(choice.tag) if choice.tag in arguments else choice.infer_name(arguments, where)
         return self.build(choice.find_class(name, where), choice.drop_stale_keys(name, arguments, where), where)
 
-    def _convert_union(self, kind: Any, value: Any, where: Where) -> Any:
+    def _convert_union(self, kind: Any, value: Any, where: ConfigLocation) -> Any:
         """Convert to the first matching member of a union. With one candidate, raise its more specific error."""
         members = split_union(kind)
         candidates = [m for m in members if self._find_choice(m) or matches_outer_type(split_annotated(m)[0], value)]
@@ -297,7 +297,9 @@ class Schema:
                 continue
         raise where.must_be(describe_type(kind, python=where.python), value)
 
-    def _construct(self, cls: type[T], values: Mapping[tuple[str, ...], Any], path: tuple[str, ...], where: Where) -> T:
+    def _construct(
+        self, cls: type[T], values: Mapping[tuple[str, ...], Any], path: tuple[str, ...], where: ConfigLocation
+    ) -> T:
         """Call `cls` with the values under `path`, constructing inlined dataclasses recursively."""
         arguments = {}
         for name in dict.fromkeys(p[len(path)] for p in values if p[: len(path)] == path):
@@ -318,7 +320,7 @@ def _to_builtin(value: Any) -> Any:
     return value.tolist() if hasattr(value, "tolist") else value
 
 
-def _convert_scalar(plain: Any, markers: Iterable[Any], value: Any, where: Where) -> Any:
+def _convert_scalar(plain: Any, markers: Iterable[Any], value: Any, where: ConfigLocation) -> Any:
     """Check a scalar against its Interval markers, and resolve it if it is a path."""
     if plain is float and not abs(value) <= sys.float_info.max:  # NaN, infinity, or an integer too large for a float
         raise where.must_be("a finite number", value)

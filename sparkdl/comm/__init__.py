@@ -24,7 +24,7 @@ from sparkdl.comm.collectives import (
     tree_allreduce,
 )
 from sparkdl.comm.rendezvous import AllGather, connect
-from sparkdl.comm.schedules import cuts
+from sparkdl.comm.schedules import chunk_bounds
 from sparkdl.comm.topology import Hosts
 from sparkdl.comm.transport import (
     CommError,
@@ -64,8 +64,8 @@ __all__ = [
     "barrier",
     "broadcast",
     "chain_allreduce",
+    "chunk_bounds",
     "connect",
-    "cuts",
     "hierarchical_allreduce",
     "in_process_group",
     "rabenseifner_allreduce",

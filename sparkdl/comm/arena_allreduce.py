@@ -27,18 +27,18 @@ from sparkdl.comm.schedules import (
     CollectiveSchedule,
     RingAllgather,
     ScheduleStep,
-    cuts,
+    chunk_bounds,
     group_schedule,
     rabenseifner_schedule,
     split_range,
 )
 from sparkdl.comm.topology import Hosts
-from sparkdl.comm.transport.arena import COPIED, REDUCED, SLOTS, TAKEN, Arena, arena_bytes, vectors_bytes
+from sparkdl.comm.transport.arena import COPIED, REDUCED, SLOTS, TAKEN, Arena, arena_bytes, vector_mapping_bytes
 from sparkdl.comm.transport.base import CommError, Op, Transport
-from sparkdl.comm.transport.memory_sharing import common_memory
+from sparkdl.comm.transport.memory_sharing import map_shared_memory
 from sparkdl.versions import add_note
 
-__all__ = ["SharedMemoryAllreduce", "arenas", "in_butterfly_order", "is_short", "zeros"]
+__all__ = ["SharedMemoryAllreduce", "group_ranks_by_arena", "is_small_vector", "matches_recursive_doubling", "zeros"]
 
 SHORT_BYTES = 1 << 20  # below this, reducing everything on every rank is cheaper than a second synchronization
 REDUCE_BLOCK_BYTES = 1 << 17  # block size of the reduction, so that the partial sum stays in the cache
@@ -54,14 +54,14 @@ class SharedMemoryAllreduce:
 
     def reduce(self, t: Transport, vec: Array, op: Op, tag: int) -> None:
         """Allreduce vec (n,) in place. Falls back to messages if no ranks share memory."""
-        layout = arenas(t, tag)
+        layout = group_ranks_by_arena(t, tag)
         if not vec.size or t.size == 1:
             return
         if t.arena is None or len(layout.members) == t.size:
             execute(t, compile_schedule(self.between, t.rank, t.size, vec.size, vec.size), vec, op, tag)
             return
         try:
-            if len(layout.members) == 1 and is_short(t.size, vec.nbytes) and vec.nbytes <= t.arena.slot_bytes:
+            if len(layout.members) == 1 and is_small_vector(t.size, vec.nbytes) and vec.nbytes <= t.arena.slot_bytes:
                 _reduce_short(t.arena, vec, op, tag)
             else:
                 _PipelinedAllreduce(t, t.arena, layout, self.between, vec, op, tag).run()
@@ -70,12 +70,12 @@ class SharedMemoryAllreduce:
             raise
 
 
-def is_short(size: int, nbytes: int) -> bool:
+def is_small_vector(size: int, nbytes: int) -> bool:
     """Return whether a vector is short enough for each of `size` ranks to reduce all of it redundantly."""
     return (size - 1) * nbytes <= SHORT_BYTES
 
 
-def arenas(t: Transport, tag: int = 0) -> Hosts:
+def group_ranks_by_arena(t: Transport, tag: int = 0) -> Hosts:
     """Group the ranks by shared-memory arena. The first call creates the arenas, and all ranks must make it."""
     arena = t.arena
     if arena is None:
@@ -88,7 +88,7 @@ def arenas(t: Transport, tag: int = 0) -> Hosts:
         slot_bytes = _slot_bytes(int(rows.sum(axis=1).max()))
         memory = None
         if agreed and len(arena.members) > 1:
-            memory = common_memory(t, arena.members, arena_bytes(len(arena.members), slot_bytes), tag)
+            memory = map_shared_memory(t, arena.members, arena_bytes(len(arena.members), slot_bytes), tag)
         arena.join(memory, slot_bytes)
         firsts = np.zeros((t.size, 1), np.int64)
         firsts[t.rank] = arena.members[0]
@@ -102,15 +102,15 @@ def zeros(t: Transport, count: int, dtype: np.dtype[Any], tag: int = 0) -> Array
 
     All ranks must call this with the same arguments. The memory is freed when the transport is closed.
     """
-    arenas(t, tag)
+    group_ranks_by_arena(t, tag)
     arena, nbytes = t.arena, count * dtype.itemsize
     if arena is None or len(arena.members) == 1 or not count:
         return np.zeros(count, dtype)
-    memory = common_memory(t, arena.members, vectors_bytes(len(arena.members), nbytes), tag)
+    memory = map_shared_memory(t, arena.members, vector_mapping_bytes(len(arena.members), nbytes), tag)
     return np.zeros(count, dtype) if memory is None else arena.add_vectors(memory, nbytes).view(dtype)
 
 
-def in_butterfly_order(layout: Hosts) -> bool:
+def matches_recursive_doubling(layout: Hosts) -> bool:
     """Return whether shared-memory allreduce on this layout is bitwise identical to recursive doubling."""
     sizes = {len(members) for members in layout.members}
     size, consecutive = (
@@ -183,7 +183,7 @@ class _PipelinedAllreduce:
     def _slices(self, i: int) -> Iterator[tuple[slice, slice]]:
         """Yield each rank's slice for round i, as a range in the slot and a range in the vector."""
         a, b = self.parts[i]
-        bounds = cuts(b - a, self.leaders) + (b - a,) * (len(self.arena.members) - self.leaders)
+        bounds = chunk_bounds(b - a, self.leaders) + (b - a,) * (len(self.arena.members) - self.leaders)
         for c, d in pairwise(bounds):
             yield slice(c, d), slice(a + c, a + d)
 

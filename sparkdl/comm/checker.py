@@ -12,12 +12,12 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from sparkdl.comm.schedules.base import CollectiveSchedule, Recv, ScheduleStep, Send, cuts, materialize_steps
+from sparkdl.comm.schedules.base import CollectiveSchedule, Recv, ScheduleStep, Send, chunk_bounds, materialize_steps
 from sparkdl.errors import SparkdlError
 
 __all__ = [
     "ScheduleError",
-    "Term",
+    "SymbolicSum",
     "check_allgather",
     "check_allreduce",
     "check_broadcast",
@@ -31,7 +31,7 @@ class ScheduleError(SparkdlError, AssertionError):
     """A collective schedule deadlocks, overwrites data in use, or computes a wrong result."""
 
 
-class Term(NamedTuple):
+class SymbolicSum(NamedTuple):
     """A symbolic vector element: a bit mask of the contributing ranks and the id of its summation expression.
 
     Rank r starts with Term(1 << r, r). Identical expressions have the same id.
@@ -44,12 +44,12 @@ class Term(NamedTuple):
 class _SymbolicRank:
     """One rank's progress through its schedule, and its symbolic vector."""
 
-    def __init__(self, rank: int, steps: Sequence[ScheduleStep], values: list[Term]) -> None:
+    def __init__(self, rank: int, steps: Sequence[ScheduleStep], values: list[SymbolicSum]) -> None:
         self.rank, self.steps, self.values = rank, steps, values
         self.at = -1
         self.unsent = 0  # messages of this step that have not been received
         self.pending: deque[Recv] = deque()  # this step's pending receives; the rank blocks on the first
-        self.staged: list[tuple[Recv, list[Term]]] = []  # merges are done at the step's end
+        self.staged: list[tuple[Recv, list[SymbolicSum]]] = []  # merges are done at the step's end
 
     @property
     def done(self) -> bool:
@@ -73,12 +73,14 @@ class _SymbolicRun:
 
     def __init__(self, plans: Sequence[Sequence[ScheduleStep]], edges: Sequence[int]) -> None:
         self.number = {edge: i for i, edge in enumerate(edges)}
-        self.states = [_SymbolicRank(r, steps, [Term(1 << r, r)] * (len(edges) - 1)) for r, steps in enumerate(plans)]
+        self.states = [
+            _SymbolicRank(r, steps, [SymbolicSum(1 << r, r)] * (len(edges) - 1)) for r, steps in enumerate(plans)
+        ]
         self.forms: dict[tuple[int, int], int] = {}
         self.offers: dict[tuple[int, int], deque[Send]] = {}  # (from, to) -> sends whose step has begun
         self.ready = deque(self.states)
 
-    def run(self) -> list[list[Term]]:
+    def run(self) -> list[list[SymbolicSum]]:
         for state in self.states:
             self._start_step(state)
         while self.ready:
@@ -127,7 +129,7 @@ class _SymbolicRun:
         self._start_step(state)
         self.ready.append(state)
 
-    def _store(self, state: _SymbolicRank, recv: Recv, incoming: list[Term]) -> None:
+    def _store(self, state: _SymbolicRank, recv: Recv, incoming: list[SymbolicSum]) -> None:
         into = slice(self.number[recv.start], self.number[recv.stop])
         if recv.how != "copy":
             own = state.values[into]
@@ -135,10 +137,12 @@ class _SymbolicRun:
             incoming = [self._add(a, b, state) for a, b in zip(first, second, strict=True)]
         state.values[into] = incoming
 
-    def _add(self, a: Term, b: Term, state: _SymbolicRank) -> Term:
+    def _add(self, a: SymbolicSum, b: SymbolicSum, state: _SymbolicRank) -> SymbolicSum:
         if a.ranks & b.ranks:
             raise ScheduleError(f"rank {state.rank}, step {state.at}: rank mask {a.ranks & b.ranks:b} is added twice")
-        return Term(a.ranks | b.ranks, self.forms.setdefault((a.form, b.form), len(self.states) + len(self.forms)))
+        return SymbolicSum(
+            a.ranks | b.ranks, self.forms.setdefault((a.form, b.form), len(self.states) + len(self.forms))
+        )
 
 
 def _check_step(rank: int, number: int, step: ScheduleStep, size: int, count: int) -> None:
@@ -158,7 +162,7 @@ def _check_step(rank: int, number: int, step: ScheduleStep, size: int, count: in
 
 def run_symbolically(
     schedule: CollectiveSchedule, size: int, count: int, segment: int, bounds: Sequence[int] = ()
-) -> tuple[list[list[Term]], list[int]]:
+) -> tuple[list[list[SymbolicSum]], list[int]]:
     """Execute a schedule symbolically on all ranks, without buffering.
 
     Returns:
@@ -197,7 +201,7 @@ def check_reduce_scatter(
     schedule: CollectiveSchedule, size: int, count: int, segment: int, bounds: Sequence[int] | None = None
 ) -> None:
     """Raise ScheduleError unless each rank r ends with the complete sum of chunk r."""
-    bounds = bounds or cuts(count, size)
+    bounds = bounds or chunk_bounds(count, size)
     values, edges = run_symbolically(schedule, size, count, segment, bounds)
     for rank in range(size):
         a, b = edges.index(bounds[rank]), edges.index(bounds[rank + 1])
@@ -214,20 +218,22 @@ def check_allgather(
     schedule: CollectiveSchedule, size: int, count: int, segment: int, bounds: Sequence[int] | None = None
 ) -> None:
     """Raise ScheduleError unless chunk r of rank r ends on all ranks."""
-    bounds = bounds or cuts(count, size)
+    bounds = bounds or chunk_bounds(count, size)
     values, edges = run_symbolically(schedule, size, count, segment, bounds)
     _check_owners(values, edges, [(a, b, r) for r, (a, b) in enumerate(pairwise(bounds))])
 
 
-def _check_full(terms: Sequence[Term], edges: Sequence[int], size: int) -> None:
+def _check_full(terms: Sequence[SymbolicSum], edges: Sequence[int], size: int) -> None:
     for at, term in zip(pairwise(edges), terms, strict=False):
         if term.ranks != (1 << size) - 1:
             raise ScheduleError(f"elements {at} need all {size} contributions; got the rank mask {term.ranks:b}")
 
 
-def _check_owners(values: list[list[Term]], edges: Sequence[int], owners: Iterable[tuple[int, int, int]]) -> None:
+def _check_owners(
+    values: list[list[SymbolicSum]], edges: Sequence[int], owners: Iterable[tuple[int, int, int]]
+) -> None:
     for start, stop, owner in owners:
         for rank, terms in enumerate(values):
             for term in terms[edges.index(start) : edges.index(stop)]:
-                if term != Term(1 << owner, owner):
+                if term != SymbolicSum(1 << owner, owner):
                     raise ScheduleError(f"rank {rank}: [{start}, {stop}) should be rank {owner}'s; it is {term}")

@@ -18,7 +18,7 @@ from numpy.typing import DTypeLike
 
 from sparkdl._text import suggest
 from sparkdl._typing import Array
-from sparkdl.comm.arena_allreduce import arenas, in_butterfly_order, is_short, zeros
+from sparkdl.comm.arena_allreduce import group_ranks_by_arena, is_small_vector, matches_recursive_doubling, zeros
 from sparkdl.comm.collectives import ALLREDUCE_ALGORITHMS, SEGMENT_BYTES, AllreduceName, Reduction, allreduce, broadcast
 from sparkdl.comm.cost import COSTS, LinkCost, best_segment, hierarchical_cost, shared_cost
 from sparkdl.comm.measure import Candidate, measure_link, time_candidates
@@ -28,10 +28,10 @@ from sparkdl.comm.transport.base import Transport
 from sparkdl.errors import InvalidValueError
 
 __all__ = [
+    "AlgorithmChoice",
     "AllReducer",
-    "Choice",
     "MeasuredLinks",
-    "algorithms",
+    "available_algorithms",
     "build_choice_table",
     "rank_algorithms",
     "select_benchmark_candidates",
@@ -51,7 +51,7 @@ BUTTERFLIES = ("recursive_doubling", "rabenseifner", "shared")  # same summation
 Times = Mapping[str, Mapping[int, float]]  # name -> bytes -> measured seconds
 
 
-class Choice(NamedTuple):
+class AlgorithmChoice(NamedTuple):
     """The allreduce algorithm and segment size to use for vectors of up to `limit` bytes."""
 
     limit: int
@@ -79,7 +79,7 @@ class MeasuredLinks(NamedTuple):
     names: frozenset[str] | None = None
 
 
-def algorithms(hosts: Hosts) -> dict[str, AllreduceName]:
+def available_algorithms(hosts: Hosts) -> dict[str, AllreduceName]:
     """Return the allreduce algorithms that apply to this host layout, by name."""
     available = dict(ALLREDUCE_ALGORITHMS)
     if hosts.nested:
@@ -97,13 +97,13 @@ def rank_algorithms(hosts: Hosts, links: MeasuredLinks, nbytes: int) -> list[Can
         segment = _choose_segment_bytes(name, p, nbytes, links.flat)
         estimates.append(Candidate(name, segment, cost(p, nbytes, links.flat, segment)))
     if links.within and links.between:
-        for name in algorithms(hosts).keys() - ALLREDUCE_ALGORITHMS:
+        for name in available_algorithms(hosts).keys() - ALLREDUCE_ALGORITHMS:
             leaders = 1 if name == "hierarchical" else hosts.leaders
             seconds = hierarchical_cost(hosts, nbytes, links.within, links.between, leaders)
             estimates.append(Candidate(name, SEGMENT_BYTES, seconds))
     if links.arenas:
         within, between = links.within or links.flat, links.between or links.flat
-        seconds = shared_cost(links.arenas, nbytes, within, between, is_short(p, nbytes))
+        seconds = shared_cost(links.arenas, nbytes, within, between, is_small_vector(p, nbytes))
         estimates.append(Candidate("shared", SEGMENT_BYTES, seconds))
     allowed = [e for e in estimates if links.names is None or e.name in links.names]
     return sorted(allowed, key=lambda e: (e.predicted_s, e.name))
@@ -121,7 +121,7 @@ def select_benchmark_candidates(hosts: Hosts, links: MeasuredLinks, nbytes: int)
     return [e for i, e in enumerate(ranked) if i < TIMED or e.name in cheap]
 
 
-def build_choice_table(hosts: Hosts, links: MeasuredLinks, times: Times) -> tuple[Choice, ...]:
+def build_choice_table(hosts: Hosts, links: MeasuredLinks, times: Times) -> tuple[AlgorithmChoice, ...]:
     """Choose an algorithm for each size range, from predicted times corrected by the benchmark `times`."""
     far = EXTRAPOLATION_LIMIT * max((nbytes for timed in times.values() for nbytes in timed), default=0)
     corrections = _corrections(hosts, links, times, far)
@@ -141,7 +141,7 @@ def build_choice_table(hosts: Hosts, links: MeasuredLinks, times: Times) -> tupl
         last = i + 1 == len(best)
         if last or (candidate.name, candidate.segment_bytes) != (best[i + 1].name, best[i + 1].segment_bytes):
             limit = 1 << 62 if last else int(nbytes * math.sqrt(2))
-            rows.append(Choice(limit, candidate.name, candidate.segment_bytes))
+            rows.append(AlgorithmChoice(limit, candidate.name, candidate.segment_bytes))
     return tuple(rows)
 
 
@@ -203,7 +203,7 @@ class AllReducer:
         algorithm: str | None = None,
         budget_s: float = 0.5,
         reproducible: bool = False,
-        table: Sequence[Choice] | None = None,
+        table: Sequence[AlgorithmChoice] | None = None,
     ) -> None:
         self.transport = t
         self.hosts = Hosts.of(t.hosts if hosts is None else hosts)
@@ -211,21 +211,21 @@ class AllReducer:
             raise InvalidValueError(
                 f"hosts must name one host for each of {t.size} ranks; got {len(self.hosts.groups)}"
             )
-        self.schedules = algorithms(self.hosts)
+        self.schedules = available_algorithms(self.hosts)
         if algorithm is not None and algorithm not in self.schedules:
             hint = suggest(algorithm, self.schedules)
             raise InvalidValueError(f"Allreduce algorithm {algorithm!r} is not available on these hosts. {hint}")
         self.links: MeasuredLinks | None = None
         self._automatic = algorithm is None
         if algorithm is not None or t.size == 1:
-            self.table: tuple[Choice, ...] = (Choice(1 << 62, algorithm or "ring", SEGMENT_BYTES),)
+            self.table: tuple[AlgorithmChoice, ...] = (AlgorithmChoice(1 << 62, algorithm or "ring", SEGMENT_BYTES),)
         elif table is not None:
             self.table = tuple(table)
         else:
             self.table = self._tune(budget_s, reproducible)
         self._limits = [choice.limit for choice in self.table]
 
-    def choice(self, nbytes: int) -> Choice:
+    def choice(self, nbytes: int) -> AlgorithmChoice:
         """Look up the algorithm for a message size.
 
         Args:
@@ -248,7 +248,7 @@ class AllReducer:
             CommError: If communication fails.
         """
         _, name, segment_bytes = self.choice(vec.nbytes)
-        if self._automatic and not is_short(self.transport.size, vec.nbytes) and self._is_in_shared_memory(vec):
+        if self._automatic and not is_small_vector(self.transport.size, vec.nbytes) and self._is_in_shared_memory(vec):
             name = "shared"
         allreduce(self.transport, vec, op, self.schedules[name], segment_bytes, tag)
 
@@ -271,18 +271,20 @@ class AllReducer:
         arena = self.transport.arena
         return arena is not None and len(arena.members) == self.transport.size and arena.find(vec)[0] >= 0
 
-    def _tune(self, budget_s: float, reproducible: bool) -> tuple[Choice, ...]:
+    def _tune(self, budget_s: float, reproducible: bool) -> tuple[AlgorithmChoice, ...]:
         t, hosts = self.transport, self.hosts
         flat = measure_link(t, [range(t.size)])
         links = MeasuredLinks(flat, flat if t.size == 2 else measure_link(t, [range(2)]))
         if hosts.nested:
             heads = [ranks[0] for ranks in hosts.members]
             links = links._replace(within=measure_link(t, hosts.members), between=measure_link(t, [heads]))
-        layout = arenas(t)
+        layout = group_ranks_by_arena(t)
         if len(layout.members) < t.size:
             links = links._replace(arenas=layout)
         if reproducible:
-            links = links._replace(names=frozenset(BUTTERFLIES if in_butterfly_order(layout) else BUTTERFLIES[:2]))
+            links = links._replace(
+                names=frozenset(BUTTERFLIES if matches_recursive_doubling(layout) else BUTTERFLIES[:2])
+            )
         self.links = links
         times = time_candidates(
             t, self.schedules, lambda nbytes: select_benchmark_candidates(hosts, links, nbytes), budget_s
@@ -292,16 +294,16 @@ class AllReducer:
             _log_choices(t.size, links, table)
         return table
 
-    def _broadcast_choices(self, table: tuple[Choice, ...]) -> tuple[Choice, ...]:
+    def _broadcast_choices(self, table: tuple[AlgorithmChoice, ...]) -> tuple[AlgorithmChoice, ...]:
         """Broadcast rank 0's algorithm choices and return them."""
         names = list(self.schedules)
         code = np.zeros((len(LENGTHS), 3), np.int64)
         code[: len(table)] = [(c.limit, names.index(c.algorithm), c.segment_bytes) for c in table]
         broadcast(self.transport, code.reshape(-1))
-        return tuple(Choice(limit, names[index], segment) for limit, index, segment in code.tolist() if limit)
+        return tuple(AlgorithmChoice(limit, names[index], segment) for limit, index, segment in code.tolist() if limit)
 
 
-def _log_choices(size: int, links: MeasuredLinks, table: tuple[Choice, ...]) -> None:
+def _log_choices(size: int, links: MeasuredLinks, table: tuple[AlgorithmChoice, ...]) -> None:
     for name, link in links._asdict().items():
         if isinstance(link, LinkCost):
             numbers = link.alpha * 1e6, 1e-9 / link.beta, 1e-9 / link.gamma

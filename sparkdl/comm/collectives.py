@@ -22,12 +22,12 @@ from sparkdl.comm.schedules import (
     ALLREDUCE,
     CollectiveSchedule,
     HierarchicalSchedule,
+    RerootedSchedule,
     RingAllgather,
     RingReduceScatter,
-    Rooted,
     chain_broadcast,
     chain_reduce,
-    cuts,
+    chunk_bounds,
     dissemination_schedule,
     tree_broadcast,
     tree_reduce,
@@ -400,13 +400,13 @@ def _run_schedule(
 def _with_root(t: Transport, schedule: CollectiveSchedule, root: int) -> CollectiveSchedule:
     if not 0 <= root < t.size:
         raise InvalidValueError(f"root must be a rank below {t.size}; got {root}")
-    return Rooted(schedule, root) if root else schedule
+    return RerootedSchedule(schedule, root) if root else schedule
 
 
 def _resolve_bounds(t: Transport, vec: Array, bounds: tuple[int, ...] | None) -> tuple[int, ...]:
     _check_vector(vec)
     if bounds is None:
-        return cuts(vec.size, t.size)
+        return chunk_bounds(vec.size, t.size)
     if len(bounds) != t.size + 1 or bounds[0] != 0 or bounds[-1] != vec.size or any(a > b for a, b in pairwise(bounds)):
         raise InvalidValueError(f"bounds must rise from 0 to {vec.size} in {t.size} chunks; got {bounds}")
     return bounds

@@ -12,7 +12,14 @@ from typing import Any
 
 import numpy as np
 
-__all__ = ["alike_rows", "fill_buffer", "is_batch_invariant", "multiplies_alone", "multiply_alone", "multiplying_alone"]
+__all__ = [
+    "batch_invariant_matmul",
+    "is_batch_invariant",
+    "is_blas_single_threaded",
+    "limit_blas_threads",
+    "single_threaded_blas",
+    "warm_up_blas",
+]
 
 THREAD_VARIABLES = ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS")  # read by the BLAS when it is loaded
 
@@ -21,7 +28,7 @@ _thread_state = threading.local()
 
 
 @contextmanager
-def alike_rows() -> Iterator[None]:
+def batch_invariant_matmul() -> Iterator[None]:
     """Make matrix multiplication batch-invariant in this thread, inside a `with` block.
 
     Each output row is then bitwise independent of the number of rows. A BLAS does not guarantee this, because it treats
@@ -40,7 +47,7 @@ def is_batch_invariant() -> bool:
 
 
 @functools.cache
-def multiplies_alone() -> bool:
+def is_blas_single_threaded() -> bool:
     """Return whether the BLAS uses one thread, as it does in a Spark task with one core."""
     if find_spec("threadpoolctl") is None:
         return (os.cpu_count() or 2) == 1 or "1" in (os.environ.get(name) for name in THREAD_VARIABLES)
@@ -51,13 +58,13 @@ def multiplies_alone() -> bool:
 
 
 @functools.cache
-def multiply_alone() -> None:
+def limit_blas_threads() -> None:
     """Limit the BLAS to one thread for the rest of this process. Requires threadpoolctl."""
     _limit.__enter__()  # deliberately never exited
 
 
 @contextmanager
-def multiplying_alone() -> Iterator[None]:
+def single_threaded_blas() -> Iterator[None]:
     """Limit the BLAS to one thread, process-wide, inside a `with` block. No effect without threadpoolctl."""
     if find_spec("threadpoolctl") is None:
         yield
@@ -66,7 +73,7 @@ def multiplying_alone() -> Iterator[None]:
         yield
 
 
-def fill_buffer() -> None:
+def warm_up_blas() -> None:
     """Run one matrix multiplication to fault in the pages of OpenBLAS's packing buffer.
 
     OpenBLAS prefetches past the data that it reads. Each prefetch into an untouched page walks the page tables, which
@@ -88,7 +95,7 @@ class _SingleThreadLimit:
         with self._lock:
             if not self._users:
                 self._limits = threadpool_limits(1, user_api="blas")
-                multiplies_alone.cache_clear()
+                is_blas_single_threaded.cache_clear()
             self._users += 1
 
     def __exit__(self, *_: object) -> None:
@@ -96,7 +103,7 @@ class _SingleThreadLimit:
             self._users -= 1
             if not self._users:
                 self._limits.restore_original_limits()
-                multiplies_alone.cache_clear()
+                is_blas_single_threaded.cache_clear()
 
 
 _limit = _SingleThreadLimit()

@@ -14,13 +14,13 @@ from typing import Any
 
 from sparkdl.compiled.fingerprint import cpu_features
 
-__all__ = ["BYTES", "make_block_copy", "tile", "wide"]
+__all__ = ["BYTES", "has_avx512", "make_block_copy", "tile"]
 
 BYTES = 64  # size of one vector
 
 
 @functools.cache
-def wide() -> bool:
+def has_avx512() -> bool:
     """Return whether numba targets AVX-512, which has 32 registers of 64 bytes."""
     return "avx512f" in cpu_features()
 

@@ -1,9 +1,9 @@
 """Load and validate TOML configurations as frozen dataclasses."""
 
-from sparkdl.codec import Codec, Named, Schema, Where
-from sparkdl.config.changes import changed
+from sparkdl.codec import Codec, ConfigLocation, NamedVariants, Schema
+from sparkdl.config.changes import apply_overrides
 from sparkdl.config.choices import SCHEMA, ModelConfig
-from sparkdl.config.load import find_relative_paths, from_dict, from_python, links_at, load, to_dict
+from sparkdl.config.load import find_relative_paths, from_dict, from_python, load, load_links, to_dict
 from sparkdl.config.retraining import (
     ChecksConfig,
     EvaluationConfig,
@@ -31,6 +31,7 @@ __all__ = [
     "ChecksConfig",
     "Codec",
     "Config",
+    "ConfigLocation",
     "DataConfig",
     "EvaluationConfig",
     "LakeConfig",
@@ -38,7 +39,7 @@ __all__ = [
     "LinkConfig",
     "LinksConfig",
     "ModelConfig",
-    "Named",
+    "NamedVariants",
     "OutputConfig",
     "RegistryConfig",
     "Schema",
@@ -46,13 +47,12 @@ __all__ = [
     "TrackingConfig",
     "TrainingConfig",
     "TuneConfig",
-    "Where",
     "WindowConfig",
-    "changed",
+    "apply_overrides",
     "find_relative_paths",
     "from_dict",
     "from_python",
-    "links_at",
     "load",
+    "load_links",
     "to_dict",
 ]

@@ -7,7 +7,7 @@ from dataclasses import is_dataclass, replace
 from typing import Any
 
 from sparkdl._compat import resolve_key
-from sparkdl.codec import NotSerializableError, Where
+from sparkdl.codec import ConfigLocation, NotSerializableError
 from sparkdl.config.choices import SCHEMA, WARM_UP, ModelConfig, find_forms
 from sparkdl.config.sections import TrainingConfig
 from sparkdl.data import DataSpec
@@ -17,7 +17,7 @@ from sparkdl.optim import Optimizer, Schedule
 from sparkdl.strategies import Strategy
 from sparkdl.train import Metric
 
-__all__ = ["SECTIONS", "changed"]
+__all__ = ["SECTIONS", "apply_overrides"]
 
 SECTIONS: Mapping[str, Any] = {
     "data": DataSpec,
@@ -31,7 +31,7 @@ SECTIONS: Mapping[str, Any] = {
 }
 
 
-def changed(
+def apply_overrides(
     section: str, value: Any, keys: Mapping[str, Any], source: str = "settings", *, python: bool = False
 ) -> Any:
     """Return a copy of a section's object with some keys overridden.
@@ -51,7 +51,7 @@ def changed(
         ConfigError: If a key is unknown or a value is invalid.
     """
     module = (value.function or "").partition(":")[0] if isinstance(value, ModelConfig) else ""
-    kind, where = SECTIONS[section], Where(source, section, allow_code=(module,), python=python)
+    kind, where = SECTIONS[section], ConfigLocation(source, section, allow_code=(module,), python=python)
     where.check_depth(keys)
     overrides = {resolve_key(f"{section}.{key}").partition(".")[2]: item for key, item in keys.items()}
     if "" in overrides:
@@ -75,7 +75,7 @@ def changed(
     return SCHEMA.convert(kind, table, where)
 
 
-def _replace_fields(value: Any, keys: Mapping[str, Any], where: Where) -> Any:
+def _replace_fields(value: Any, keys: Mapping[str, Any], where: ConfigLocation) -> Any:
     """Override fields of a custom dataclass that the schema does not know."""
     if not is_dataclass(value) or isinstance(value, type):
         raise ConfigError(f"{where.source}: cannot override {where.key}: {type(value).__name__} is not a dataclass.")

@@ -10,7 +10,7 @@ from typing import Annotated, Any, get_type_hints
 
 from sparkdl._text import find_closest
 from sparkdl._typing import Shape
-from sparkdl.codec import Codec, Named, Schema, Where, describe_type, list_keys
+from sparkdl.codec import Codec, ConfigLocation, NamedVariants, Schema, describe_type, list_keys
 from sparkdl.comm.compress import COMPRESSORS, Compressor
 from sparkdl.comm.gossip import TOPOLOGIES, Topology
 from sparkdl.config.search_space import read_space, write_space
@@ -100,7 +100,7 @@ def defaults(function: Callable[..., Any]) -> dict[str, Any]:
     return {p.name: p.default for p in parameters if p.default is not p.empty}
 
 
-def find_function(text: str, where: Where) -> Callable[..., Any]:
+def find_function(text: str, where: ConfigLocation) -> Callable[..., Any]:
     """Import "module:function". Raise ConfigError unless the module is allowed, since importing runs code."""
     module_name, _, name = text.partition(":")
     if not module_name or not name:
@@ -135,7 +135,7 @@ def find_forms(table: Mapping[str, Any]) -> list[str]:
     return [key for key in FORMS if key in table and not (key == "layers" and isinstance(table[key], int))]
 
 
-def _read_model(value: Any, where: Where) -> ModelConfig:
+def _read_model(value: Any, where: ConfigLocation) -> ModelConfig:
     if not isinstance(value, str | Mapping):
         raise where.must_be(f"a name or {where.mapping_noun}", value)
     table = {"name": value} if isinstance(value, str) else value
@@ -167,7 +167,7 @@ def _read_model(value: Any, where: Where) -> ModelConfig:
     return ModelConfig(**fields, args=_convert_arguments(builder, rest, where))
 
 
-def _convert_arguments(builder: Callable[..., Any], table: Mapping[str, Any], where: Where) -> dict[str, Any]:
+def _convert_arguments(builder: Callable[..., Any], table: Mapping[str, Any], where: ConfigLocation) -> dict[str, Any]:
     """Validate and convert the builder's keyword arguments, using its signature and annotations."""
     parameters, hints = inspect.signature(builder).parameters, _resolve_hints(builder)
     named = {
@@ -202,23 +202,23 @@ def _write_model(model: ModelConfig) -> dict[str, Any]:
     return table | {key: SCHEMA.dump(value, hints.get(key, Any)) for key, value in model.args.items()}
 
 
-def _find_builder(model: ModelConfig, where: Where) -> Callable[..., Any]:
+def _find_builder(model: ModelConfig, where: ConfigLocation) -> Callable[..., Any]:
     return ZOO[model.name] if model.name else find_function(model.function or "", where.at("function"))
 
 
-def _trusted_location(model: ModelConfig) -> Where:
+def _trusted_location(model: ModelConfig) -> ConfigLocation:
     """Return a location that allows importing the model's function, which was approved when it was read."""
-    return Where("configuration", "model", allow_code=((model.function or "").partition(":")[0],))
+    return ConfigLocation("configuration", "model", allow_code=((model.function or "").partition(":")[0],))
 
 
-def _read_schedule(value: Any, where: Where) -> Schedule:
+def _read_schedule(value: Any, where: ConfigLocation) -> Schedule:
     """Parse a named schedule, a warm-up, or a warm-up followed by a named schedule."""
     if not isinstance(value, Mapping):
         return _SCHEDULES.convert(Schedule, value, where)  # type: ignore[no-any-return]
     rest = {key: item for key, item in value.items() if key not in WARM_UP} or {"name": "constant"}
     name = rest.get("name")
     if isinstance(name, str) and name in SCHEDULES:
-        rest = {"name": name, **Named(SCHEDULES).drop_stale_keys(name, rest, where)}
+        rest = {"name": name, **NamedVariants(SCHEDULES).drop_stale_keys(name, rest, where)}
         known = ("name", *list_keys(SCHEDULES[name]), *WARM_UP)
         for key in rest:
             if key not in known:
@@ -239,24 +239,24 @@ def _write_schedule(schedule: Schedule) -> dict[str, Any]:
     return {**_SCHEDULES.dump(schedule.then, Schedule), **warm}
 
 
-_SCHEDULES = Schema({Schedule: Named(SCHEDULES)})
+_SCHEDULES = Schema({Schedule: NamedVariants(SCHEDULES)})
 SCHEMA = Schema(
     {
-        Callback: Named(CALLBACKS),
-        Compressor: Named(COMPRESSORS),
-        Augmentation: Named(AUGMENTATIONS),
-        Initializer: Named(INITIALIZERS, tag="kind"),
-        Kind: Named(KINDS, tag="kind"),
-        Layer: Named(LAYERS, tag="kind"),
-        Loss: Named(LOSSES, usual="softmax_cross_entropy"),
-        Metric: Named(METRICS),
+        Callback: NamedVariants(CALLBACKS),
+        Compressor: NamedVariants(COMPRESSORS),
+        Augmentation: NamedVariants(AUGMENTATIONS),
+        Initializer: NamedVariants(INITIALIZERS, tag="kind"),
+        Kind: NamedVariants(KINDS, tag="kind"),
+        Layer: NamedVariants(LAYERS, tag="kind"),
+        Loss: NamedVariants(LOSSES, usual="softmax_cross_entropy"),
+        Metric: NamedVariants(METRICS),
         ModelConfig: Codec(_read_model, _write_model),
-        Optimizer: Named(OPTIMIZERS, usual="adam"),
-        OuterOptimizer: Named(OUTER),
-        Sampler: Named(SAMPLERS),
+        Optimizer: NamedVariants(OPTIMIZERS, usual="adam"),
+        OuterOptimizer: NamedVariants(OUTER),
+        Sampler: NamedVariants(SAMPLERS),
         Schedule: Codec(_read_schedule, _write_schedule),
         Space: Codec(read_space, write_space),
-        Strategy: Named(STRATEGIES),
-        Topology: Named(TOPOLOGIES),
+        Strategy: NamedVariants(STRATEGIES),
+        Topology: NamedVariants(TOPOLOGIES),
     }
 )

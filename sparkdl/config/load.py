@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Annotated, Any, get_type_hints
 
 from sparkdl._compat import check_format_version, resolve_key, upgrade_keys
-from sparkdl.codec import Overridden, Where, format_value, list_keys, split_annotated, split_union
+from sparkdl.codec import ConfigLocation, Overridden, format_value, list_keys, split_annotated, split_union
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.sections import Config, LinksConfig
 from sparkdl.credentials import redact
@@ -62,7 +62,7 @@ def load(
     for text in overrides:
         _apply_override(table, text, overridden, os.getcwd())
     folder = os.getcwd() if path is None else os.path.dirname(os.path.abspath(path))
-    return _build_config(table, Where(str(path or "command line"), "", folder, allow_code, overridden))
+    return _build_config(table, ConfigLocation(str(path or "command line"), "", folder, allow_code, overridden))
 
 
 def find_relative_paths(path: str | Path | None, overrides: Sequence[str] = ()) -> dict[str, str]:
@@ -85,7 +85,7 @@ def find_relative_paths(path: str | Path | None, overrides: Sequence[str] = ()) 
     for key, kind in _list_path_keys().items():
         section, _, name = key.partition(".")
         value = table[section].get(name) if isinstance(table.get(section), dict) else None
-        if isinstance(value, str) and SCHEMA.convert(kind, value, Where(str(path), key, os.sep)) != value:
+        if isinstance(value, str) and SCHEMA.convert(kind, value, ConfigLocation(str(path), key, os.sep)) != value:
             relative[key] = value
     return relative
 
@@ -112,7 +112,7 @@ def from_dict(
         >>> from_dict({"data": data, "optimizer": {"name": "sgd", "lr": 0.5}}).optimizer.lr
         0.5
     """
-    return _build_config(upgrade_keys(table), Where(source, "", folder, allow_code))
+    return _build_config(upgrade_keys(table), ConfigLocation(source, "", folder, allow_code))
 
 
 def from_python(kind: Any, value: Any, name: str) -> Any:
@@ -140,7 +140,7 @@ def from_python(kind: Any, value: Any, name: str) -> Any:
     return None if value is None else SCHEMA.from_python(kind, value, name)
 
 
-def _build_config(table: Mapping[str, Any], where: Where) -> Config:
+def _build_config(table: Mapping[str, Any], where: ConfigLocation) -> Config:
     where.check_depth(table)
     redact(table)  # registers the credentials, so that later error messages mask them too
     config = SCHEMA.build(Config, table, where)
@@ -159,16 +159,16 @@ def to_dict(config: Config) -> dict[str, Any]:
     return SCHEMA.dump(config)  # type: ignore[no-any-return]
 
 
-def links_at(path: str | Path) -> LinksConfig:
+def load_links(path: str | Path) -> LinksConfig:
     """Read measured network link parameters from a TOML or JSON file. Raise ConfigError if it is invalid."""
     table = _parse_file(path, "JSON" if str(path).endswith(".json") else "TOML")
     check_format_version(table, LINKS_FORMAT_VERSION, str(path), error=ConfigError)
     table.pop("format_version", None)
-    return SCHEMA.build(LinksConfig, table, Where(str(path)))
+    return SCHEMA.build(LinksConfig, table, ConfigLocation(str(path)))
 
 
 def _parse_file(path: str | Path, form: str = "TOML") -> dict[str, Any]:
-    where = Where(str(path))
+    where = ConfigLocation(str(path))
     try:
         with open(path, "rb") as file:
             content = file.read(MAX_CONFIG_BYTES + 1)
@@ -190,7 +190,7 @@ def _parse_file(path: str | Path, form: str = "TOML") -> dict[str, Any]:
     return table
 
 
-def _check_nesting(text: str, where: Where) -> None:
+def _check_nesting(text: str, where: ConfigLocation) -> None:
     """Reject deep nesting before parsing: tomllib recurses on brackets and takes quadratic time on dotted keys."""
     depth = dots = start = 0
     section = ""
@@ -209,7 +209,7 @@ def _check_nesting(text: str, where: Where) -> None:
 
 def _apply_override(table: dict[str, Any], text: str, overridden: dict[str, Overridden], folder: str) -> None:
     """Apply one `section.key=value` override in place and record it. Paths are resolved against `folder`, if set."""
-    _check_nesting(text, Where("--set"))
+    _check_nesting(text, ConfigLocation("--set"))
     path, equals, value = text.partition("=")
     *sections, key = resolve_key(".".join(part.strip() for part in path.split("."))).split(".")
     if not sections and key in NAMED:
@@ -222,12 +222,14 @@ def _apply_override(table: dict[str, Any], text: str, overridden: dict[str, Over
             table[name] = {"name": table[name]}  # expand the shorthand `optimizer = "adam"`
         table = table.setdefault(name, {})
         if not isinstance(table, dict):
-            raise Where(f"--set {path}", ".".join(sections[: i + 1])).must_be("a table to have nested keys", table)
+            raise ConfigLocation(f"--set {path}", ".".join(sections[: i + 1])).must_be(
+                "a table to have nested keys", table
+            )
     record = overridden.setdefault(".".join(sections), Overridden(dict(table), set()))
     record.keys.add(key)
     name, parsed = ".".join((*sections, key)), _parse_value(value.strip())
     kind = _list_path_keys().get(name)
-    table[key] = SCHEMA.convert(kind, parsed, Where("--set", name, folder)) if kind and folder else parsed
+    table[key] = SCHEMA.convert(kind, parsed, ConfigLocation("--set", name, folder)) if kind and folder else parsed
 
 
 def _parse_value(text: str) -> Any:

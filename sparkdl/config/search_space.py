@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from sparkdl._compat import resolve_key
-from sparkdl.codec import Where
+from sparkdl.codec import ConfigLocation
 from sparkdl.samplers import DISTRIBUTIONS, Distribution, OneOf, Space
 
 __all__ = ["read_space", "write_space"]
@@ -19,7 +19,7 @@ __all__ = ["read_space", "write_space"]
 RULE = "a list of values, or a range such as { log = [0.001, 0.1] }"
 
 
-def read_space(table: Any, where: Where) -> Space:
+def read_space(table: Any, where: ConfigLocation) -> Space:
     """Parse the [tune.space] section. Raise ConfigError if an entry is neither a list nor a range."""
     if not isinstance(table, Mapping):
         raise where.must_be(where.mapping_noun, table)
@@ -31,7 +31,7 @@ def write_space(space: Space) -> dict[str, Any]:
     return {key: _write_distribution(distribution) for key, distribution in space.distributions.items()}
 
 
-def _flatten_space(table: Mapping[str, Any], prefix: str, where: Where) -> Iterator[tuple[str, Distribution]]:
+def _flatten_space(table: Mapping[str, Any], prefix: str, where: ConfigLocation) -> Iterator[tuple[str, Distribution]]:
     for name, value in table.items():
         key, here = f"{prefix}.{name}".removeprefix("."), where.at(name)
         if isinstance(value, Mapping) and value and not value.keys() & DISTRIBUTIONS.keys():
@@ -40,7 +40,7 @@ def _flatten_space(table: Mapping[str, Any], prefix: str, where: Where) -> Itera
             yield resolve_key(key), _read_distribution(value, here)
 
 
-def _read_distribution(value: Any, where: Where) -> Distribution:
+def _read_distribution(value: Any, where: ConfigLocation) -> Distribution:
     if isinstance(value, list | tuple) and value:
         return OneOf(tuple(value))
     if not isinstance(value, Mapping) or len(value) != 1:

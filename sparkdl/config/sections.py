@@ -21,7 +21,7 @@ from sparkdl.samplers import Sampler, Space, SuccessiveHalving
 from sparkdl.simulate import Compute
 from sparkdl.strategies import Auto, Strategy, check_compatibility
 from sparkdl.train.callbacks.base import BestModel, Callback, EarlyStopping, StopAtValue, TimeBudget
-from sparkdl.train.callbacks.monitor import MonitorMode, direction
+from sparkdl.train.callbacks.monitor import MonitorMode, improvement_sign
 from sparkdl.train.config import Training
 from sparkdl.train.metrics import Metric
 
@@ -93,7 +93,7 @@ class TrainingConfig:
         stop_at: Stops training when a metric reaches a target value.
         time_budget_s: Maximum training time in seconds.
         scale_lr: Whether to multiply the learning rate by the number of workers, or of virtual workers if set.
-        master: Where to train: "" for Spark, "threads" for this process, or "processes" for local processes. Only
+        backend: Where to train: "" for Spark, "threads" for this process, or "processes" for local processes. Only
             strategies whose workers communicate directly use separate processes.
         workers: Number of workers. 0 uses one per available task slot.
     """
@@ -105,7 +105,7 @@ class TrainingConfig:
     stop_at: StopAtValue | None = None
     time_budget_s: Annotated[float, POSITIVE["within"]] | None = None
     scale_lr: bool = False
-    master: Literal["", "threads", "processes"] = ""
+    backend: Literal["", "threads", "processes"] = ""
     workers: Natural = 0
 
     def __post_init__(self) -> None:
@@ -143,7 +143,7 @@ class CheckpointConfig:
 
     def __post_init__(self) -> None:
         if self.keep_best is not None:
-            direction(self.keep_best, self.mode)
+            improvement_sign(self.keep_best, self.mode)
 
 
 @dataclass(frozen=True)
@@ -268,7 +268,7 @@ class TuneConfig:
         check_limit("tune.slots", self.slots, MAX_WORKERS)
         check_limit("tune.workers", self.workers, MAX_WORKERS)
         if self.monitor is not None:
-            direction(self.monitor, self.mode)
+            improvement_sign(self.monitor, self.mode)
 
 
 @dataclass(frozen=True)

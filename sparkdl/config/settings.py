@@ -11,20 +11,20 @@ from typing import Any
 import numpy as np
 
 from sparkdl._compat import resolve_key
-from sparkdl.codec import Named, format_value, list_keys
+from sparkdl.codec import NamedVariants, format_value, list_keys
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.sections import TrainingConfig
-from sparkdl.nn.layer import kind_of
+from sparkdl.nn.layer import config_name_of
 from sparkdl.optim import SCHEDULES
 from sparkdl.train import Training
 
-__all__ = ["Settings", "differences", "settings_of"]
+__all__ = ["Settings", "describe_differences", "flatten_settings"]
 
 Settings = dict[str, Any]
 
 # Keys that may change on resumption: they affect only monitoring, work distribution or fault tolerance.
-NO_MATTER = {
+IGNORED_ON_RESUME = {
     "data.dtype",  # follows from training.dtype
     "data.target",  # follows from the loss
     "data.task",
@@ -72,17 +72,19 @@ OVERRIDE_SECTIONS = ("optimizer", "schedule")  # without a name these hold only 
 MAX_DIFFERENCES = 8
 
 
-def settings_of(**sections: Any) -> Settings:
+def flatten_settings(**sections: Any) -> Settings:
     """Flatten the hyperparameters that affect the result to JSON values by dotted configuration key.
 
     Args:
         sections: Objects by section name, such as `optimizer=Adam()`.
     """
     entries = (entry for name, value in sections.items() for entry in _flatten(name, value))
-    return {key: value for key, value in entries if not any(f"{key}.".startswith(f"{skip}.") for skip in NO_MATTER)}
+    return {
+        key: value for key, value in entries if not any(f"{key}.".startswith(f"{skip}.") for skip in IGNORED_ON_RESUME)
+    }
 
 
-def differences(old: Mapping[str, Any] | None, new: Mapping[str, Any]) -> list[str]:
+def describe_differences(old: Mapping[str, Any] | None, new: Mapping[str, Any]) -> list[str]:
     """Describe the first few hyperparameters that differ, as "KEY was OLD, is NEW".
 
     If an object changed its type, only its name is reported. Keys missing from `old` are ignored, because they were
@@ -131,7 +133,7 @@ def _flatten(key: str, value: Any) -> Iterator[tuple[str, Any]]:
     elif is_dataclass(value) and not isinstance(value, type):
         if value == Uncompressed():
             return
-        tag, name = NAMES.get(type(value), ("kind", kind_of(type(value))))
+        tag, name = NAMES.get(type(value), ("kind", config_name_of(type(value))))
         yield f"{key}.{tag}", name
         for f in fields(value):
             if f.init:
@@ -164,7 +166,7 @@ def _to_json(value: Any) -> Any:
 
 NAMES = {
     cls: (choice.tag, name)
-    for choice in (*SCHEMA.choices.values(), Named(SCHEDULES))
-    if isinstance(choice, Named)
+    for choice in (*SCHEMA.choices.values(), NamedVariants(SCHEDULES))
+    if isinstance(choice, NamedVariants)
     for name, cls in choice.classes.items()
 }

@@ -12,9 +12,9 @@ from typing import Any
 
 from sparkdl.dashboard.collector import Collector
 from sparkdl.dashboard.page import render_page
-from sparkdl.dashboard.server import Content, PageServer
+from sparkdl.dashboard.server import PageServer, ResponseBody
 
-__all__ = ["Board", "board"]
+__all__ = ["DashboardRegistry", "board"]
 
 log = logging.getLogger(__name__)
 
@@ -24,7 +24,7 @@ MAX_DIFFERENCES = 6  # hyperparameter columns in the comparison table
 LOCAL = "127.0.0.1"
 
 
-class Board:
+class DashboardRegistry:
     """The fits of this process, keyed by number, and one HTTP server per requested address."""
 
     def __init__(self) -> None:
@@ -67,11 +67,11 @@ class Board:
                 log.warning("the dashboard cannot listen on %s port %d: %s", host, candidate, e)
         return None
 
-    def _route(self, path: str, query: dict[str, str]) -> Content | None:
+    def _route(self, path: str, query: dict[str, str]) -> ResponseBody | None:
         if path == "/":
-            return Content("text/html", render_page().encode())
+            return ResponseBody("text/html", render_page().encode())
         if path == "/data":
-            return Content("application/json", self._encode_data(query))
+            return ResponseBody("application/json", self._encode_data(query))
         return None
 
     def _encode_data(self, query: Mapping[str, str]) -> bytes:
@@ -110,5 +110,5 @@ def _find_differing_keys(settings: Sequence[Mapping[str, str]]) -> list[str]:
     return [*itertools.islice(differing, MAX_DIFFERENCES)]
 
 
-board = Board()
+board = DashboardRegistry()
 """The dashboard shared by all fits in this process."""

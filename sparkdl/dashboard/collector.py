@@ -20,7 +20,7 @@ from sparkdl.dashboard.log_capture import LogEntry, listener
 from sparkdl.dashboard.metadata import describe_fit
 from sparkdl.dashboard.series import EpochSeries, StepSeries, round_for_display
 from sparkdl.dashboard.workers import WorkerTimeline
-from sparkdl.train import Callback, History, Run, Task
+from sparkdl.train import Callback, FitSpec, History, TrainState
 from sparkdl.train.callbacks.base import Logs
 
 __all__ = ["FORMAT_VERSION", "Collector", "Status", "record_from_history"]
@@ -37,7 +37,7 @@ _numbers = itertools.count(1)
 
 def record_from_history(name: str, history: History, about: Mapping[str, Any]) -> dict[str, Any]:
     """Build a dashboard record from the epoch history alone, as for a model loaded from disk."""
-    collector, run = Collector(name), Run(np.zeros(0), history=history)
+    collector, run = Collector(name), TrainState(np.zeros(0), history=history)
     last = history[-1] if len(history) else {}
     run.epoch, run.step = last.get("epoch", 0), last.get("step", 0)
     run.epochs, run.steps_per_epoch = run.epoch, run.step // max(run.epoch, 1)
@@ -78,7 +78,7 @@ class Collector(Callback):
         self._about: dict[str, Any] | None = None
         self._layers: dict[str, dict[str, float]] = {}
         self._kernels: list[dict[str, Any] | None] = []
-        self._run: Run | None = None
+        self._run: TrainState | None = None
         self._messages: deque[LogEntry] = deque(maxlen=MAX_MESSAGES)
         self._plan = {"epochs": 0, "steps_per_epoch": 0}
         self._position = {"epoch": 0, "step": 0, "step_in_epoch": 0}
@@ -100,7 +100,7 @@ class Collector(Callback):
         return self._ended is not None
 
     @_log_errors
-    def describe(self, task: Task, settings: Mapping[str, Any]) -> None:
+    def describe(self, task: FitSpec, settings: Mapping[str, Any]) -> None:
         """Record the network, data and hyperparameters of the fit."""
         self._about = describe_fit(task.model, task.info, settings)
 
@@ -109,7 +109,7 @@ class Collector(Callback):
         self._phase = name
 
     @_log_errors
-    def begin(self, run: Run) -> None:
+    def begin(self, run: TrainState) -> None:
         with self._lock:
             self._run = run
             self._plan = {"epochs": run.epochs, "steps_per_epoch": run.steps_per_epoch}
@@ -121,7 +121,7 @@ class Collector(Callback):
         self.status, self._phase = "training", ""
 
     @_log_errors
-    def step_end(self, run: Run, logs: Logs) -> None:
+    def step_end(self, run: TrainState, logs: Logs) -> None:
         epoch, rows, seconds = self._previous
         if epoch != run.epoch or run.epoch_rows < rows:
             rows, seconds = 0, 0.0
@@ -133,17 +133,17 @@ class Collector(Callback):
             self._record_position(run)
 
     @_log_errors
-    def epoch_end(self, run: Run, logs: Logs) -> None:
+    def epoch_end(self, run: TrainState, logs: Logs) -> None:
         with self._lock:
             self._epochs.add(logs)
             self._record_position(run)
 
     @_log_errors
-    def end(self, run: Run) -> None:
+    def end(self, run: TrainState) -> None:
         self._end("done" if run.stop_reason is None else "stopped", run.stop_reason or "")
 
     @_log_errors
-    def failed(self, run: Run, error: BaseException) -> None:
+    def failed(self, run: TrainState, error: BaseException) -> None:
         self._end("failed", f"{type(error).__name__}: {error}")
 
     def kept(self) -> dict[str, Any] | None:
@@ -203,7 +203,7 @@ class Collector(Callback):
         """The hyperparameters of the fit, or an empty dict before `describe` is called."""
         return {} if self._about is None else self._about["settings"]
 
-    def _sample_workers(self, run: Run) -> None:
+    def _sample_workers(self, run: TrainState) -> None:
         self._workers.sample(run.workers, time.monotonic())
         if run.workers is not None:
             self._kernels = [status and status._asdict() for status in run.workers.kernels]
@@ -213,7 +213,7 @@ class Collector(Callback):
                 path: {direction: round(s, 6) for direction, s in layer.items()} for path, layer in times.items()
             }
 
-    def _record_position(self, run: Run) -> None:
+    def _record_position(self, run: TrainState) -> None:
         self._position = {"epoch": run.epoch, "step": run.step, "step_in_epoch": run.step_in_epoch}
 
     def _elapsed(self) -> float:

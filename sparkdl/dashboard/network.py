@@ -10,7 +10,7 @@ from sparkdl._typing import Shape
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Concat, Graph, Layer, Model, Residual
 from sparkdl.nn.containers.sequential import Container
-from sparkdl.nn.layer import kind_of
+from sparkdl.nn.layer import config_name_of
 
 __all__ = ["describe_network"]
 
@@ -58,8 +58,12 @@ class _GraphBuilder:
         """Append a layer fed by the nodes `sources`, expanding containers. Return the output node indices."""
         if not isinstance(layer, Container) or depth == self._depth:
             cost = layer.cost(shape)
-            label = path or kind_of(type(layer))
-            return (self.add(label, kind_of(type(layer)), layer.out_shape(shape), sources, cost.parameters, cost.work),)
+            label = path or config_name_of(type(layer))
+            return (
+                self.add(
+                    label, config_name_of(type(layer)), layer.out_shape(shape), sources, cost.parameters, cost.work
+                ),
+            )
         prefix = f"{path}/" if path else ""
         if isinstance(layer, Graph):
             return self._add_graph(layer, shape, prefix, sources, depth)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 from urllib.parse import parse_qs, urlsplit
 
-__all__ = ["Content", "PageServer"]
+__all__ = ["PageServer", "ResponseBody"]
 
 log = logging.getLogger(__name__)
 
@@ -26,14 +26,14 @@ HEAD = (
 )
 
 
-class Content(NamedTuple):
+class ResponseBody(NamedTuple):
     """An HTTP response body and its media type (`kind`)."""
 
     kind: str
     body: bytes
 
 
-Find = Callable[[str, dict[str, str]], Content | None]  # (path, query) -> content, or None for 404
+Find = Callable[[str, dict[str, str]], ResponseBody | None]  # (path, query) -> content, or None for 404
 
 
 class PageServer:
@@ -95,7 +95,7 @@ class PageServer:
             self._open.pop(task, None)
             writer.transport.abort()  # discard unsent data
 
-    def _build_response(self, request: str) -> tuple[str, Content]:
+    def _build_response(self, request: str) -> tuple[str, ResponseBody]:
         line, *headers = request.split("\r\n")
         method, target, *_ = [*line.split(" "), "", ""]
         if method != "GET":
@@ -118,7 +118,7 @@ class PageServer:
         return self.host in LOOPBACK and (urlsplit(f"//{name}").hostname or "localhost") in LOOPBACK
 
 
-async def _send(writer: asyncio.StreamWriter, status: str, content: Content) -> None:
+async def _send(writer: asyncio.StreamWriter, status: str, content: ResponseBody) -> None:
     writer.write(HEAD.format(status=status, kind=content.kind, length=len(content.body)).encode())
     for start in range(0, len(content.body), CHUNK_BYTES):
         writer.write(content.body[start : start + CHUNK_BYTES])
@@ -131,5 +131,5 @@ def _format_host(host: str) -> str:
     return f"[{host}]" if ":" in host else host
 
 
-def _plain_text(message: str) -> Content:
-    return Content("text/plain", f"{message}\n".encode())
+def _plain_text(message: str) -> ResponseBody:
+    return ResponseBody("text/plain", f"{message}\n".encode())

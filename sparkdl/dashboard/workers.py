@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.train.profiling.usage import Usage, WorkerTable
+from sparkdl.train.profiling.usage import Usage, WorkerUsage
 
 __all__ = ["WorkerTimeline", "split_time"]
 
@@ -36,11 +36,11 @@ class WorkerTimeline:
         self.capacity = capacity
         self._interval = MIN_INTERVAL_S
         self._warm_at = np.inf
-        self._table: WorkerTable | None = None
+        self._table: WorkerUsage | None = None
         self._timeline: list[_Snapshot] = []
         self._recent: list[_Snapshot] = []
 
-    def sample(self, table: WorkerTable | None, now: float) -> None:
+    def sample(self, table: WorkerUsage | None, now: float) -> None:
         """Take a snapshot if one is due. A new `table` means the workers restarted, which resets the timeline."""
         if table is None or (table is self._table and now < self._recent[-1].time + MIN_INTERVAL_S):
             return

@@ -5,13 +5,13 @@ from sparkdl.data.io.files import read_path
 from sparkdl.data.io.options import DataFiles
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
-from sparkdl.data.schema import Packing, resolve
-from sparkdl.data.shards.batch_plan import Plan
-from sparkdl.data.shards.local import LocalShards, spool_local
-from sparkdl.data.shards.pack import packed_rows
+from sparkdl.data.schema import PackingSpec, resolve
+from sparkdl.data.shards.batch_plan import BatchPlan
+from sparkdl.data.shards.local import LocalShards, write_local_shards
+from sparkdl.data.shards.pack import pack_features
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.reader import ShardReader
-from sparkdl.data.shards.shard import Handle, Piece, Shard, ShardMissing
+from sparkdl.data.shards.shard import Handle, Shard, ShardFile, ShardMissing
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.synthetic import synthetic
 from sparkdl.data.tabular.column_types import (
@@ -33,6 +33,7 @@ __all__ = [
     "AUGMENTATIONS",
     "KINDS",
     "Augmentation",
+    "BatchPlan",
     "Categories",
     "Category",
     "ColorJitter",
@@ -47,15 +48,14 @@ __all__ = [
     "LabelMap",
     "LocalShards",
     "Number",
-    "Packing",
-    "Piece",
+    "PackingSpec",
     "Placement",
-    "Plan",
     "Preparation",
     "Preprocess",
     "RandomCrop",
     "Sequence",
     "Shard",
+    "ShardFile",
     "ShardMissing",
     "ShardReader",
     "SparseVector",
@@ -63,9 +63,9 @@ __all__ = [
     "Text",
     "Time",
     "augment",
-    "packed_rows",
+    "pack_features",
     "read_path",
     "resolve",
-    "spool_local",
     "synthetic",
+    "write_local_shards",
 ]

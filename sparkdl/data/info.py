@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from sparkdl._typing import Shape
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
-from sparkdl.data.schema import Packing
+from sparkdl.data.schema import PackingSpec
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import PretrainedKind, kind_from_json, kind_to_json
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder, match_model
@@ -102,7 +102,7 @@ class DataInfo:
             standardize_target=False,
         )
 
-    def checked(self, packing: Packing) -> Packing:
+    def match_columns(self, packing: PackingSpec) -> PackingSpec:
         """Check the column types of new data against the training data.
 
         Args:

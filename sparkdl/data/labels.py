@@ -16,7 +16,7 @@ from sparkdl._typing import Array, Label
 from sparkdl.data.io.normalize import normalize_text
 from sparkdl.errors import DataError
 
-__all__ = ["Label", "LabelMap", "slips"]
+__all__ = ["Label", "LabelMap", "find_label_typos"]
 
 MIN_SIMILARITY = 0.7  # difflib ratio above which a label may be a typo of another
 TYPE_NAMES = {bool: "boolean", int: "integer", float: "float", str: "string"}
@@ -26,7 +26,7 @@ MIN_FREQUENCY_RATIO = 100  # how many times more frequent the intended label is 
 MAX_COMPARED = 100  # with more classes, the pairwise search for typos is skipped
 
 
-def slips(rows: Mapping[Any, int]) -> Iterator[str]:
+def find_label_typos(rows: Mapping[Any, int]) -> Iterator[str]:
     """Yield a warning for each label that looks misspelled. `rows` maps each label to its row count."""
     texts = {label: count for label, count in rows.items() if isinstance(label, str)}
     if padded := [label for label in texts if label != label.strip()]:
@@ -67,12 +67,14 @@ class LabelMap:
     def __post_init__(self) -> None:
         types = {type(c) for c in self.classes}
         if len(types) > 1 or not types <= TYPE_NAMES.keys():
-            raise DataError(f"class labels must be of one type: boolean, integer, float or string; got {self.listed}.")
+            raise DataError(
+                f"class labels must be of one type: boolean, integer, float or string; got {self.label_preview}."
+            )
         if len(set(self.classes)) < len(self.classes):
-            raise DataError(f"class labels must be distinct; got {self.listed}.")
+            raise DataError(f"class labels must be distinct; got {self.label_preview}.")
         if len(self.classes) < 2:
             raise DataError(
-                f"a classification needs at least two classes; the label column holds {self.listed or 'none'} only. "
+                f"a classification needs at least two classes; the label column holds {self.label_preview or 'none'} only. "
                 "Check the filter and the label column."
             )
 
@@ -112,14 +114,14 @@ class LabelMap:
                 if unknown_rows == total:
                     remedy = "Labels must be spelled as in the training data."
                 raise DataError(
-                    f"label {values[0]!r} is not one of the {len(self.classes)} classes {self.listed} "
+                    f"label {values[0]!r} is not one of the {len(self.classes)} classes {self.label_preview} "
                     f"({unknown_rows:,} of {total:,} rows have unknown labels). "
                     f"{self._suggest_class(values[0])}{remedy}"
                 )
             index[missing] = unknown
         return index
 
-    def taking(self, labels: Mapping[Any, int]) -> LabelMap:
+    def extend(self, labels: Mapping[Any, int]) -> LabelMap:
         """Return the map to use for new data, with new classes appended if `grows` is set.
 
         Args:
@@ -181,7 +183,7 @@ class LabelMap:
 
     def _build_type_error(self, what: str) -> DataError:
         return DataError(
-            f"the label column holds {what}, but the classes are {TYPE_NAMES[self.type]}s: {self.listed}. "
+            f"the label column holds {what}, but the classes are {TYPE_NAMES[self.type]}s: {self.label_preview}. "
             "Convert the column to the type the model was trained with."
         )
 
@@ -192,7 +194,7 @@ class LabelMap:
         return f"Did you mean {closest!r}? " if closest else ""
 
     @property
-    def listed(self) -> str:
+    def label_preview(self) -> str:
         """The first few labels, formatted for a message."""
         shown = ", ".join(map(repr, self.classes[:MAX_NAMED]))
         return shown + (f", ... ({len(self.classes)} in total)" if len(self.classes) > MAX_NAMED else "")

@@ -14,6 +14,7 @@ import pyarrow as pa
 from sparkdl._text import suggest
 from sparkdl._typing import Shape
 from sparkdl.data.io.arrow import (
+    fits_int64,
     is_bytes,
     is_identifier,
     is_image,
@@ -21,16 +22,15 @@ from sparkdl.data.io.arrow import (
     is_number,
     is_text,
     is_vector,
-    is_whole,
-    plain,
+    logical_type,
 )
 from sparkdl.data.shards.records import common_type, record
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.columns import TableColumn, check_sources, column_of, record_type
+from sparkdl.data.tabular.columns import TableColumn, check_sources, record_type, resolve_column
 from sparkdl.data.tabular.identifiers import declare_integer_categories
 from sparkdl.errors import DataError
 
-__all__ = ["Field", "Packing", "Shape", "aligned", "check_columns", "resolve"]
+__all__ = ["Field", "PackingSpec", "Shape", "align_packing", "check_columns", "resolve"]
 
 TEXT_REMEDY = "Convert strings to numbers first, for example with StringIndexer and OneHotEncoder."
 TIME_REMEDY = "Convert times to numbers first, for example with unix_timestamp, hour or dayofweek."
@@ -76,7 +76,7 @@ class Field:
         return self.columns[0]
 
     @property
-    def declared(self) -> bool:
+    def has_declared_shape(self) -> bool:
         """Whether the sample shape comes from the spec or schema, rather than from the first row."""
         return self.shape is not None and not self.learnt
 
@@ -94,7 +94,7 @@ class Field:
 
 
 @dataclass(frozen=True)
-class Packing:
+class PackingSpec:
     """A DataSpec resolved against a schema, which tells a task how to convert rows to fixed-size arrays.
 
     Attributes:
@@ -108,14 +108,14 @@ class Packing:
     label: Field | None
 
     @property
-    def further(self) -> DataSpec:
+    def validation_spec(self) -> DataSpec:
         """The spec for a separate validation set, with the column kinds fixed to those of this dataset."""
         if not self.features.table:
             return self.spec
         return replace(self.spec, columns={column.name: column.kind for column in self.features.table}, numbers=None)
 
 
-def resolve(spec: DataSpec, schema: pa.Schema) -> Packing:
+def resolve(spec: DataSpec, schema: pa.Schema) -> PackingSpec:
     """Validate a spec against a schema and choose how features and label are stored.
 
     Args:
@@ -123,7 +123,7 @@ def resolve(spec: DataSpec, schema: pa.Schema) -> Packing:
         schema: Arrow schema of the data.
 
     Returns:
-        The packing to pass to `packed_rows`.
+        The packing to pass to `pack_features`.
 
     Raises:
         DataError: If a column is missing, duplicated or has an unsupported type.
@@ -131,23 +131,23 @@ def resolve(spec: DataSpec, schema: pa.Schema) -> Packing:
     check_columns(spec.read_columns, schema.names)
     features = _resolve_features(spec, _add_entry_fields(spec, schema))
     label = None if spec.label is None else _resolve_targets(spec, schema)
-    if spec.weight is not None and not is_number(plain(schema.field(spec.weight).type)):
+    if spec.weight is not None and not is_number(logical_type(schema.field(spec.weight).type)):
         raise _build_type_error(
             spec.weight, schema, "a weight must be a number", "Cast it, or name another column in data.weight."
         )
-    if spec.valid_column is not None and not pa.types.is_boolean(plain(schema.field(spec.valid_column).type)):
+    if spec.valid_column is not None and not pa.types.is_boolean(logical_type(schema.field(spec.valid_column).type)):
         rule = "data.valid_column must be a boolean column, true for validation rows"
         raise _build_type_error(spec.valid_column, schema, rule, "Cast it to boolean.")
     for name in spec.text:
-        if not is_text(plain(schema.field(name).type)):
+        if not is_text(logical_type(schema.field(name).type)):
             raise _build_type_error(name, schema, "data.text requires strings", UNTYPED_REMEDY)
     for name in spec.key:
-        kind = plain(schema.field(name).type)
+        kind = logical_type(schema.field(name).type)
         if pa.types.is_nested(kind) or pa.types.is_null(kind):
             raise _build_type_error(
                 name, schema, "a key must be a number, a string, bytes, a date or a time", PARTS_REMEDY
             )
-    return Packing(spec, features, label)
+    return PackingSpec(spec, features, label)
 
 
 def check_columns(wanted: Iterable[str], names: Sequence[str]) -> None:
@@ -163,7 +163,7 @@ def check_columns(wanted: Iterable[str], names: Sequence[str]) -> None:
             raise DataError(f"{counts[name]} columns are called {name!r}. Rename or drop all but one.")
 
 
-def aligned(packing: Packing, first: Packing) -> Packing:
+def align_packing(packing: PackingSpec, first: PackingSpec) -> PackingSpec:
     """Adapt a validation packing to the storage types of the training packing `first`, or raise DataError."""
     features = _align_field(packing.features, first.features)
     if packing.label is None or first.label is None:
@@ -189,7 +189,7 @@ def _add_entry_fields(spec: DataSpec, schema: pa.Schema) -> pa.Schema:
     """Append a float64 field for each named vector element in `spec.entries`."""
     check_columns(spec.entries, schema.names)
     for name, entries in spec.entries.items():
-        if not _is_array([plain(schema.field(name).type)]):
+        if not _is_array([logical_type(schema.field(name).type)]):
             raise _build_type_error(name, schema, "it must be a vector or an array of numbers, as in training")
         for entry in entries:
             schema = schema.append(pa.field(entry, pa.float64()))
@@ -197,7 +197,7 @@ def _add_entry_fields(spec: DataSpec, schema: pa.Schema) -> pa.Schema:
 
 
 def _resolve_features(spec: DataSpec, schema: pa.Schema) -> Field:
-    kinds = [plain(schema.field(name).type) for name in spec.features]
+    kinds = [logical_type(schema.field(name).type) for name in spec.features]
     kind, keep = kinds[0], spec.handle_invalid == "keep"
     if spec.image == "encoded" and not (len(kinds) == 1 and is_bytes(kind)):
         raise _build_type_error(spec.features[0], schema, "encoded images must be one column of bytes")
@@ -231,7 +231,7 @@ def _is_array(kinds: list[pa.DataType]) -> bool:
     """Return whether the features are a single column of numeric arrays, vectors or bytes."""
     element = kinds[0]
     while is_list(element):
-        element = plain(element.value_type)
+        element = logical_type(element.value_type)
     return len(kinds) == 1 and (is_vector(kinds[0]) or is_bytes(kinds[0]) or (is_list(kinds[0]) and is_number(element)))
 
 
@@ -253,7 +253,7 @@ def _resolve_tabular(spec: DataSpec, kinds: list[pa.DataType]) -> Field:
             "features with data.columns and data.numbers."
         )
     table = tuple(
-        column_of(name, kind, spec.columns.get(name), spec.numbers)
+        resolve_column(name, kind, spec.columns.get(name), spec.numbers)
         for name, kind in zip(spec.features, kinds, strict=True)
     )
     return Field(spec.features, "table", f"V{record_type(table).itemsize}", (), table=table)
@@ -297,7 +297,7 @@ def _resolve_array(columns: tuple[str, ...], kind: pa.DataType, shape: Shape | N
 def _element_dtype(element: pa.DataType, training: str) -> str:
     """Choose the storage dtype for an Arrow type. Unsigned integers become the signed type that Spark uses."""
     signed = {"bool": "uint8", "uint8": "int16", "uint16": "int32", "uint32": "int64"}
-    if is_whole(element):
+    if fits_int64(element):
         return "int64" if pa.types.is_decimal(element) else signed.get(str(element), str(element))
     if pa.types.is_floating(element):
         return training if pa.types.is_float64(element) else "float32"
@@ -311,9 +311,9 @@ def _max_float(dtype: str) -> float:
 def _resolve_targets(spec: DataSpec, schema: pa.Schema) -> Field:
     """Resolve one label column, several label columns, or a column of tag lists."""
     names = spec.label_columns
-    kinds = [plain(schema.field(name).type) for name in names]
+    kinds = [logical_type(schema.field(name).type) for name in names]
     if spec.tags:
-        accepts, noun = (is_text, "strings") if isinstance(spec.tags[0], str) else (is_whole, "integers")
+        accepts, noun = (is_text, "strings") if isinstance(spec.tags[0], str) else (fits_int64, "integers")
         if not (is_list(kinds[0]) and (accepts(kinds[0].value_type) or kinds[0].value_type == pa.null())):
             raise _build_type_error(names[0], schema, f"data.tags needs lists of {noun}", "Split or cast the column.")
         return Field(names, "tags", "uint8", (len(spec.tags),))
@@ -329,7 +329,7 @@ def _resolve_targets(spec: DataSpec, schema: pa.Schema) -> Field:
 
 
 def _resolve_label(name: str, target: str, training: str, schema: pa.Schema) -> Field:
-    kind = plain(schema.field(name).type)
+    kind = logical_type(schema.field(name).type)
     if target == "values":
         if is_number(kind):
             return Field((name,), "float", "float64", largest=_max_float(training))
@@ -352,7 +352,7 @@ def _resolve_label(name: str, target: str, training: str, schema: pa.Schema) -> 
 
 def _advise_conversion(kind: pa.DataType) -> str:
     """Return advice on converting a column of this type to numbers."""
-    kind = plain(kind)
+    kind = logical_type(kind)
     if is_text(kind):
         return TEXT_REMEDY
     if pa.types.is_temporal(kind):

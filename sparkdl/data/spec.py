@@ -241,7 +241,7 @@ class DataSpec:
         features = (sources.get(name, name) for name in self.features)
         return tuple(dict.fromkeys((*features, *(c for c in single if c is not None), *self.key)))
 
-    def check_spool(self, parts: int, second: bool) -> None:
+    def check_for_training(self, parts: int, second: bool) -> None:
         """Check that training shards can be written with this spec.
 
         Args:

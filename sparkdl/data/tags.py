@@ -11,10 +11,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
-from sparkdl.data.io.columns import column, nulls
+from sparkdl.data.io.columns import column, null_mask
 from sparkdl.data.io.normalize import normalize_text
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.stats.invalid_rows import Findings
+from sparkdl.data.stats.invalid_rows import InvalidRows
 from sparkdl.errors import ConfigError
 
 __all__ = ["encode_tags", "keep_tags"]
@@ -22,10 +22,10 @@ __all__ = ["encode_tags", "keep_tags"]
 log = logging.getLogger(__name__)
 
 
-def encode_tags(batch: pa.RecordBatch, name: str, tags: Sequence[int | str], problems: Findings) -> Array:
+def encode_tags(batch: pa.RecordBatch, name: str, tags: Sequence[int | str], problems: InvalidRows) -> Array:
     """Convert a list column to indicators (N, len(tags)). Unknown tags are ignored, and a null list is invalid."""
     lists, known = column(batch, name), pa.array(tags)
-    problems.add(name, "null", np.flatnonzero(nulls(lists)), "null")
+    problems.add(name, "null", np.flatnonzero(null_mask(lists)), "null")
     values = lists.flatten().cast(known.type)
     if isinstance(tags[0], str):
         values, known = normalize_text(values), normalize_text(known)

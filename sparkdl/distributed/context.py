@@ -14,11 +14,11 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm import Transport, allgather, broadcast
 from sparkdl.distributed.worker.groups import NewGroup
-from sparkdl.train import Run, ShardWorker, Steps, Task
+from sparkdl.train import FitSpec, ShardWorker, Steps, TrainState
 from sparkdl.train.profiling.usage import Usage
-from sparkdl.train.sparse.dirty_rows import TableRows
+from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
 
-__all__ = ["BY_RANK", "SPENT", "PeerMode", "WorkerContext", "WorkerSteps", "gather_own", "split_own"]
+__all__ = ["BY_RANK", "SPENT", "PeerMode", "WorkerContext", "WorkerSteps", "gather_rank_state", "split_rank_state"]
 
 BY_RANK = "own/"  # key prefix of per-rank state that is stacked into one array (P, ...)
 OF_RANK = "own@"  # key prefix, followed by "RANK:SIZE/", of per-rank state whose shape differs between ranks
@@ -42,8 +42,8 @@ class WorkerContext:
         total_s: Seconds per time category since the launch.
     """
 
-    task: Task
-    run: Run
+    task: FitSpec
+    run: TrainState
     comm: Transport
     worker: ShardWorker
     new_group: NewGroup
@@ -66,7 +66,7 @@ class WorkerContext:
         usage = Usage.of_process(spent["data"], spent["compute"], spent["exposed"], sent_bytes)
         return usage._asdict() | {"profile": None if profile is None else profile.to_dict()}
 
-    def restore_own(self, arrays: Mapping[str, Array], rank: int | None = None) -> bool:
+    def restore_rank_state(self, arrays: Mapping[str, Array], rank: int | None = None) -> bool:
         """Fill `arrays` in place with the state that `rank` (default: this rank) had before a restart.
 
         Return False and change nothing if an array is missing or the number of ranks has changed.
@@ -105,11 +105,11 @@ class WorkerSteps(Steps):
         """Return the parameters that the fit would produce if it ended now. All ranks call this together."""
         return self.context.run.params
 
-    def own_state(self) -> Mapping[str, Array]:
+    def per_rank_state(self) -> Mapping[str, Array]:
         """Return the per-rank arrays that a restart needs, by name. Shapes may differ between ranks."""
         return {}
 
-    def part_state(self) -> Mapping[str, Array]:
+    def partition_state(self) -> Mapping[str, Array]:
         """Return the error-feedback residuals of this rank's model partition.
 
         Each vector has one entry per trainable parameter of the partition. Ranks send them directly to the driver, and
@@ -117,20 +117,20 @@ class WorkerSteps(Steps):
         """
         return {}
 
-    def changed_rows(self) -> TableRows | None:
+    def changed_rows(self) -> EmbeddingRowSelection | None:
         """Return the embedding rows changed since the last state report, or None if unknown.
 
         The result must be identical on all ranks.
         """
         return None
 
-    def mode_state(self, rows: TableRows | None = None) -> Mapping[str, Any]:
+    def gather_strategy_state(self, rows: EmbeddingRowSelection | None = None) -> Mapping[str, Any]:
         """Gather the strategy state that a restart needs on rank 0. All ranks call this together.
 
         `rows` is the result of `changed_rows` and limits the embedding rows that are included.
         """
-        own = self.own_state() if rows is None else rows.take(self.own_state())
-        return self.context.run.strategy_state | gather_own(self.context.comm, own)
+        own = self.per_rank_state() if rows is None else rows.take(self.per_rank_state())
+        return self.context.run.strategy_state | gather_rank_state(self.context.comm, own)
 
     def survivor_state(self) -> Mapping[str, Array] | None:
         """Return the arrays that `PeerStrategy.recover` needs after another rank fails, or None."""
@@ -171,7 +171,7 @@ class WorkerSteps(Steps):
             "slowest_rank": int(np.argmax(data + compute)),
         }
 
-    def agree(self) -> None:
+    def sync_stop_decision(self) -> None:
         flag = np.array([self.context.stop_request is not None], np.uint8)
         broadcast(self.context.comm, flag)
         self.context.stop_if_requested(float(flag[0]))
@@ -184,8 +184,8 @@ class PeerMode(Protocol):
         """Create the training step implementation for one rank. All ranks call this together."""
 
 
-def gather_own(comm: Transport, own: Mapping[str, Array]) -> dict[str, Array]:
-    """Gather the named arrays of all ranks on rank 0, in the format of `split_own`. Other ranks get {}.
+def gather_rank_state(comm: Transport, own: Mapping[str, Array]) -> dict[str, Array]:
+    """Gather the named arrays of all ranks on rank 0, in the format of `split_rank_state`. Other ranks get {}.
 
     Arrays with the same shape on all ranks are stacked to (P, ...). The others are stored under one key per rank.
     """
@@ -211,8 +211,8 @@ def gather_own(comm: Transport, own: Mapping[str, Array]) -> dict[str, Array]:
     return gathered
 
 
-def split_own(state: Mapping[str, Any]) -> tuple[dict[str, Array], dict[str, Any]]:
-    """Split a strategy state into the per-rank arrays of `gather_own` and the remaining entries.
+def split_rank_state(state: Mapping[str, Any]) -> tuple[dict[str, Array], dict[str, Any]]:
+    """Split a strategy state into the per-rank arrays of `gather_rank_state` and the remaining entries.
 
     Per-rank arrays are indexed by rank first. If shapes differ, the result is an object array (P,), with None for ranks
     that had no such array.

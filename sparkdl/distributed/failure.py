@@ -18,7 +18,7 @@ from sparkdl.distributed.protocol.messages import Message
 from sparkdl.errors import SparkdlError, TrainingError
 from sparkdl.versions import add_note
 
-__all__ = ["Evidence", "Failure", "RankFailure"]
+__all__ = ["Failure", "FailureEvidence", "RankFailure"]
 
 TRACEBACK_CHARS = 16_384
 # Spark's messages for a task that died with its process. Other job errors that no rank reported are permanent.
@@ -91,7 +91,7 @@ class RankFailure:
 
 
 @dataclass
-class Evidence:
+class FailureEvidence:
     """The information that the driver has collected about a failing launch.
 
     Attributes:

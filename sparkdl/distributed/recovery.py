@@ -17,7 +17,7 @@ from sparkdl._typing import Array
 from sparkdl.distributed.protocol.messages import Message, MessageKind
 from sparkdl.distributed.worker.link import Link
 from sparkdl.errors import TrainingError
-from sparkdl.train import Run
+from sparkdl.train import TrainState
 
 __all__ = ["METRIC_SUMS", "SurvivorStates", "send_survivor_state"]
 
@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 METRIC_SUMS = "metrics"
 
 
-def send_survivor_state(link: Link, run: Run, arrays: Mapping[str, Array] | None) -> None:
+def send_survivor_state(link: Link, run: TrainState, arrays: Mapping[str, Array] | None) -> None:
     """Send this rank's counters and `arrays` to the driver, unless `arrays` is None."""
     if arrays is None:
         return
@@ -45,7 +45,9 @@ class SurvivorStates:
     arrays: Mapping[int, Mapping[str, Array]]
 
     @classmethod
-    def of(cls, found: Mapping[int, Message], run: Run, size: int, steps_per_epoch: int) -> SurvivorStates | None:
+    def of(
+        cls, found: Mapping[int, Message], run: TrainState, size: int, steps_per_epoch: int
+    ) -> SurvivorStates | None:
         """Parse the survivors' messages. Return None if there are none or one is not in the driver's epoch."""
         counters = {rank: message.data["run"] for rank, message in found.items()}
         current = [c for c in counters.values() if c["epoch"] == run.epoch and c["step_in_epoch"] <= steps_per_epoch]
@@ -54,14 +56,14 @@ class SurvivorStates:
         return cls(size, counters, {rank: message.arrays for rank, message in found.items()})
 
     @property
-    def furthest(self) -> int:
+    def most_advanced_rank(self) -> int:
         """The surviving rank that has completed the most steps."""
         return max(self.counters, key=lambda rank: (self.counters[rank]["step"], -rank))
 
-    def count(self, run: Run) -> None:
+    def count(self, run: TrainState) -> None:
         """Set `run` to the counters of the most advanced rank and to the survivors' summed epoch metrics."""
         epoch_start = run.step - run.step_in_epoch
-        run.count_from(self.counters[self.furthest])
+        run.restore_counters(self.counters[self.most_advanced_rank])
         run.step_in_epoch = run.step - epoch_start  # an interrupted step may have made its update
         run.epoch_metrics = np.sum([arrays[METRIC_SUMS] for arrays in self.arrays.values()], axis=0)
 

@@ -20,17 +20,17 @@ from sparkdl.distributed.reduce.reduction import MEMORY
 from sparkdl.errors import TrainingError
 from sparkdl.nn import Layout
 from sparkdl.storage.mapped import mapped_zeros
-from sparkdl.train import Run
+from sparkdl.train import TrainState
 
-__all__ = ["ModelPart", "ParameterSlice", "PartCollector", "StateParts", "is_divided"]
+__all__ = ["ModelPart", "ParameterSlice", "PartCollector", "StateParts", "is_partitioned"]
 
 STATES = (MessageKind.STATE, MessageKind.EPOCH)
 MEMORIES = f"strategy/{BY_RANK}{MEMORY}"
 """Key prefix of error-feedback residuals, which have shape (replicas, trainable parameters)."""
 
 
-def is_divided(name: str) -> bool:
-    """Return whether the named array of a `RunState` has one entry per parameter and is thus partitioned."""
+def is_partitioned(name: str) -> bool:
+    """Return whether the named array of a `StateSnapshot` has one entry per parameter and is thus partitioned."""
     return name == "params" or (name.startswith("opt/") and name != "opt/t")  # t counts updates
 
 
@@ -104,10 +104,10 @@ class StateParts:
     rows: tuple[int, ...] = ()
 
     def take(self, part: int, arrays: Mapping[str, Array]) -> Iterator[tuple[str, Array]]:
-        """Yield (name, array) pairs of a `RunState`, reduced to one partition."""
+        """Yield (name, array) pairs of a `StateSnapshot`, reduced to one partition."""
         partition = self.parts[part]
         for name, a in arrays.items():
-            if is_divided(name):
+            if is_partitioned(name):
                 yield name, partition.take(a)
             elif name.startswith(MEMORIES) and a.shape[1:] == (partition.whole.num_trainable,):
                 yield name, np.stack([partition.take(row) for row in a])
@@ -122,7 +122,7 @@ class StateParts:
                 if name not in whole:
                     whole[name] = np.zeros((max(self.rows) + 1, part.whole.num_trainable), a.dtype)
                 part.put(a, whole[name][self.rows[rank]])
-            elif is_divided(name):
+            elif is_partitioned(name):
                 part.put(a, whole[name])
             else:
                 np.copyto(whole[name], a)
@@ -135,7 +135,7 @@ class PartCollector:
     rest comes from rank 0. States cannot interleave, because rank 0 waits for the driver's answer to each.
     """
 
-    def __init__(self, parts: StateParts, run: Run) -> None:
+    def __init__(self, parts: StateParts, run: TrainState) -> None:
         self._parts, self._run = parts, run
         self._received: dict[int, Mapping[str, Array]] = {}
         self._state: Report | None = None

@@ -11,7 +11,7 @@ from sparkdl.doctor.findings import CheckResult
 from sparkdl.doctor.host import PACKAGES
 from sparkdl.doctor.network import NetworkTrial
 
-__all__ = ["Facts", "check_hosts", "check_network", "task_memory"]
+__all__ = ["HostInfo", "check_hosts", "check_network", "task_memory"]
 
 MAX_HOSTS_LISTED = 3  # per message
 MIN_MEMORY_BYTES, MIN_SCRATCH_BYTES = 512 << 20, 2 << 30  # a worker needs 200 MB for its libraries alone
@@ -22,7 +22,7 @@ INSTALL = "install the packages on every node, or ship them with `sparkdl submit
 Unknown = tuple[str]  # the error message of a failed probe
 
 
-class Facts(NamedTuple):
+class HostInfo(NamedTuple):
     """The host and Python environment of one Spark task, as reported by `host.inspect_host`."""
 
     host: str
@@ -36,7 +36,9 @@ class Facts(NamedTuple):
     scratch: tuple[str, int] | Unknown
 
 
-def check_hosts(facts: Sequence[Facts], driver: Facts, cpus: int, container_bytes: int | None) -> list[CheckResult]:
+def check_hosts(
+    facts: Sequence[HostInfo], driver: HostInfo, cpus: int, container_bytes: int | None
+) -> list[CheckResult]:
     """Check the environment of every task and compare it with the driver's.
 
     Args:
@@ -61,13 +63,13 @@ def check_network(trials: Sequence[NetworkTrial]) -> list[CheckResult]:
     return [_check_driver(trials), _check_connections(trials), _check_clocks(trials), _check_speed(trials)]
 
 
-def _check_python(facts: Sequence[Facts], driver: Facts) -> CheckResult:
+def _check_python(facts: Sequence[HostInfo], driver: HostInfo) -> CheckResult:
     hosts = len({fact.host for fact in facts})
     details = ", ".join(f"{python} ({path})" for python, path in sorted({(f.python, f.executable) for f in facts}))
     return CheckResult("Python", "ok", f"{details} on {hosts} host{'s' * (hosts != 1)}; {driver.python} on the driver")
 
 
-def _check_packages(facts: Sequence[Facts], driver: Facts) -> CheckResult:
+def _check_packages(facts: Sequence[HostInfo], driver: HostInfo) -> CheckResult:
     absent = [(name, f.host) for f in facts for name in PACKAGES if isinstance(f.packages[name], tuple)]
     if absent:
         names = ", ".join(dict.fromkeys(name for name, _ in absent))
@@ -84,7 +86,7 @@ def _check_packages(facts: Sequence[Facts], driver: Facts) -> CheckResult:
     return CheckResult("packages", "ok", ", ".join(f"{name} {driver.packages[name]}" for name in PACKAGES))
 
 
-def _check_sparkdl(facts: Sequence[Facts], driver: Facts) -> CheckResult:
+def _check_sparkdl(facts: Sequence[HostInfo], driver: HostInfo) -> CheckResult:
     remedy = "run the job with `sparkdl submit`, or install the same sparkdl version on every node"
     if absent := [f for f in facts if isinstance(f.sparkdl, tuple)]:
         return CheckResult(
@@ -96,7 +98,7 @@ def _check_sparkdl(facts: Sequence[Facts], driver: Facts) -> CheckResult:
     return CheckResult("sparkdl", "ok", str(driver.sparkdl))
 
 
-def _check_kernels(facts: Sequence[Facts]) -> CheckResult:
+def _check_kernels(facts: Sequence[HostInfo]) -> CheckResult:
     slow = [f for f in facts if f.kernels != "ready"]
     if not slow:
         return CheckResult("compiled kernels", "ok", "ready")
@@ -104,7 +106,7 @@ def _check_kernels(facts: Sequence[Facts]) -> CheckResult:
     return CheckResult("compiled kernels", "warning", value, "make numba available to the executors for full speed")
 
 
-def _check_blas(facts: Sequence[Facts], cpus: int) -> CheckResult:
+def _check_blas(facts: Sequence[HostInfo], cpus: int) -> CheckResult:
     if unknown := [f for f in facts if isinstance(f.blas_threads, tuple)]:
         value = f"unknown on {_format_hosts(f.host for f in unknown)}: {_format_probe(unknown[0].blas_threads)}"
         return CheckResult("BLAS threads", "warning", value, "install threadpoolctl")
@@ -120,14 +122,14 @@ def _check_blas(facts: Sequence[Facts], cpus: int) -> CheckResult:
     )
 
 
-def task_memory(facts: Sequence[Facts], container_bytes: int | None) -> tuple[int, str] | None:
+def task_memory(facts: Sequence[HostInfo], container_bytes: int | None) -> tuple[int, str] | None:
     """Return the smallest memory budget of any task in bytes and its host, or None if unknown."""
     tasks = Counter(f.host for f in facts)
     known = [(f.memory_bytes // tasks[f.host], f.host) for f in facts if isinstance(f.memory_bytes, int)]
     return min(known if container_bytes is None else [*known, (container_bytes, "every container")], default=None)
 
 
-def _check_memory(facts: Sequence[Facts], container_bytes: int | None) -> CheckResult:
+def _check_memory(facts: Sequence[HostInfo], container_bytes: int | None) -> CheckResult:
     least = task_memory(facts, container_bytes)
     if least is None:
         return CheckResult(
@@ -142,7 +144,7 @@ def _check_memory(facts: Sequence[Facts], container_bytes: int | None) -> CheckR
     return CheckResult("memory", "warning", value, "raise spark.executor.memoryOverhead, or run fewer tasks on a host")
 
 
-def _check_scratch(facts: Sequence[Facts]) -> CheckResult:
+def _check_scratch(facts: Sequence[HostInfo]) -> CheckResult:
     check, remedy = "scratch space", "set spark.local.dir to a writable folder on a larger disk"
     for fact in facts:
         if len(fact.scratch) == 1:

@@ -9,20 +9,20 @@ import pyspark
 from pyspark import SparkContext
 from pyspark.sql import SparkSession
 
-from sparkdl.backends.rendezvous import toward_driver
+from sparkdl.backends.rendezvous import route_to_driver
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.comm import TransportOptions
 from sparkdl.data.spark.session import is_connect
-from sparkdl.doctor.checks import Facts, check_hosts, check_network
+from sparkdl.doctor.checks import HostInfo, check_hosts, check_network
 from sparkdl.doctor.findings import CheckResult, Diagnosis
 from sparkdl.doctor.host import inspect_host
 from sparkdl.doctor.tasks import (
     busy_slots,
     container_bytes,
-    facts_of,
-    settled_slots,
+    inspect_executors,
+    run_network_probe,
     task_cpus,
-    trials_of,
+    wait_for_slots,
 )
 from sparkdl.errors import ConfigError, SparkdlError
 
@@ -50,7 +50,7 @@ def examine(spark: SparkSession, workers: int = 0, network: TransportOptions | N
         raise ConfigError("Cluster checks do not work over Spark Connect. Run `sparkdl submit doctor` on the cluster.")
     context, backend = spark.sparkContext, SparkBackend(spark)
     findings = [*_check_versions(context)]
-    slots = settled_slots(backend, workers)
+    slots = wait_for_slots(backend, workers)
     findings.append(CheckResult("dynamic allocation", "ok", "on" if slots.dynamic else "off"))
     if slots.dynamic:  # executors start on demand
         available = min(workers or slots.default or 1, slots.limit or MAX_TASKS)
@@ -63,7 +63,7 @@ def examine(spark: SparkSession, workers: int = 0, network: TransportOptions | N
         host_results = _run_host_checks(context, tasks)
         findings += host_results
         if all(finding.status != "error" or finding.check not in PREREQUISITES for finding in host_results):
-            options = toward_driver(network or TransportOptions(), backend.driver_host)
+            options = route_to_driver(network or TransportOptions(), backend.driver_host)
             findings += _run_network_checks(context, tasks, options)
     return Diagnosis(tuple(findings))
 
@@ -90,18 +90,18 @@ def _check_slots(summary: str, free: int, workers: int) -> CheckResult:
 def _run_host_checks(context: SparkContext, tasks: int) -> list[CheckResult]:
     """Check the executors' environments. Return a single error if Python does not start there."""
     try:
-        facts = facts_of(context, tasks)
+        facts = inspect_executors(context, tasks)
     except SparkdlError as e:
         value = f"{context.pythonExec} does not run on the executors: {_to_single_line(e)}"
         remedy = "set PYSPARK_PYTHON to an interpreter that exists on every node and matches the driver's version"
         return [CheckResult("Python", "error", value, remedy)]
-    driver = Facts(**next(inspect_host(())))
+    driver = HostInfo(**next(inspect_host(())))
     return check_hosts(facts, driver, task_cpus(context), container_bytes(context))
 
 
 def _run_network_checks(context: SparkContext, tasks: int, options: TransportOptions) -> list[CheckResult]:
     try:
-        return check_network(trials_of(context, tasks, options))
+        return check_network(run_network_probe(context, tasks, options))
     except (SparkdlError, OSError) as e:
         return [CheckResult("connections", "error", _to_single_line(e), "check the executor logs")]
 

@@ -22,7 +22,7 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl.comm import TransportOptions, connect
-from sparkdl.comm.arena_allreduce import arenas
+from sparkdl.comm.arena_allreduce import group_ranks_by_arena
 from sparkdl.comm.cost import LinkCost
 from sparkdl.comm.measure import measure_link
 from sparkdl.comm.topology import Hosts
@@ -166,7 +166,7 @@ def _measure_links(setup: NetworkSetup, rank: int, trial: NetworkTrial) -> Netwo
             return trial._replace(
                 between=measure_link(t, [leaders]) if len(leaders) > 1 else None,
                 within=measure_link(t, hosts.members) if len(leaders) < size else None,
-                shares_memory=len(arenas(t).members) == len(leaders),
+                shares_memory=len(group_ranks_by_arena(t).members) == len(leaders),
             )
     except (SparkdlError, OSError) as e:
         return trial._replace(separated=str(e))

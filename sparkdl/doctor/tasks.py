@@ -17,15 +17,23 @@ from sparkdl.backends.base import Slots
 from sparkdl.backends.spark.allocation import is_dynamic
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.backends.spark.classic.jobs import Jobs
-from sparkdl.backends.spark.errors import own_error
+from sparkdl.backends.spark.errors import translate_spark_error
 from sparkdl.comm import TransportOptions
 from sparkdl.data.spark.errors import SPARK_ERRORS
 from sparkdl.doctor import host
-from sparkdl.doctor.checks import Facts
+from sparkdl.doctor.checks import HostInfo
 from sparkdl.doctor.network import NetworkTrial, probe_network, serve_probes
 from sparkdl.errors import TrainingError
 
-__all__ = ["busy_slots", "container_bytes", "facts_of", "run", "settled_slots", "task_cpus", "trials_of"]
+__all__ = [
+    "busy_slots",
+    "container_bytes",
+    "inspect_executors",
+    "run",
+    "run_network_probe",
+    "task_cpus",
+    "wait_for_slots",
+]
 
 T = TypeVar("T")
 
@@ -62,7 +70,7 @@ def run(
             return list(job.collect())
     except SPARK_ERRORS as e:
         if not timed_out.is_set():
-            raise own_error(e) from e
+            raise translate_spark_error(e) from e
         where = ", ".join(map(str, jobs.running()[:3])) or "no task started"
         jobs.clear()
         raise TrainingError(f"{count} probe tasks did not finish within {timeout_s:.0f} s: {where}") from e
@@ -70,25 +78,25 @@ def run(
         timer.cancel()
 
 
-def facts_of(context: SparkContext, count: int) -> list[Facts]:
+def inspect_executors(context: SparkContext, count: int) -> list[HostInfo]:
     """Inspect the host and Python environment in each of `count` Spark tasks."""
     for module in (host, resources):
         cloudpickle.register_pickle_by_value(module)
     try:
-        return [Facts(**facts) for facts in run(context, host.inspect_host, count)]
+        return [HostInfo(**facts) for facts in run(context, host.inspect_host, count)]
     finally:
         for module in (host, resources):
             cloudpickle.unregister_pickle_by_value(module)
 
 
-def trials_of(context: SparkContext, count: int, options: TransportOptions) -> list[NetworkTrial]:
+def run_network_probe(context: SparkContext, count: int, options: TransportOptions) -> list[NetworkTrial]:
     """Measure connectivity and compute speed in `count` concurrent Spark tasks."""
     dynamic = is_dynamic(context.getConf().get)
     with serve_probes(options, count, SCALE_UP_S if dynamic else START_TIMEOUT_S) as setup:
         return run(context, partial(probe_network, setup), count, barrier=not dynamic)
 
 
-def settled_slots(backend: SparkBackend, wanted: int) -> Slots:
+def wait_for_slots(backend: SparkBackend, wanted: int) -> Slots:
     """Wait until `wanted` task slots exist or executors stop registering, and return the slots."""
     start = changed = time.monotonic()
     slots = backend.slots()

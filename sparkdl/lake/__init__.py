@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from sparkdl.lazy import on_first_use
+from sparkdl.lazy import make_lazy_getattr
 
 if TYPE_CHECKING:
     from sparkdl.lake.api import retrain, retrain_range
@@ -22,7 +22,7 @@ __all__ = [
 ]
 
 # Imports are lazy because executors need only the readers and data checks.
-__getattr__ = on_first_use(
+__getattr__ = make_lazy_getattr(
     __name__,
     {
         "RetrainResult": "sparkdl.lake.run.runner",

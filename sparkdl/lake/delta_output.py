@@ -22,9 +22,9 @@ from pyspark.sql import DataFrame, Row
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructField
 
-from sparkdl.backends.spark.errors import readable_errors
+from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.credentials import redact
-from sparkdl.data.spark.columns import named_column
+from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.sources.delta import READER_FEATURES, import_deltalake
 from sparkdl.lake.sources.snapshots import translate_errors
@@ -97,7 +97,7 @@ class DeltaOutput:
         folder = FOLDER_PREFIX + uuid.uuid4().hex  # the log, not the folder name, records the partition value
         write_file = partial(replace(self, path=self._location)._write_file, folder)
         try:
-            with readable_errors():
+            with translate_spark_errors():
                 files = checked.drop(self.column).mapInArrow(write_file, "name string, size long, rows long").collect()
         except BaseException:
             with suppress(Exception):
@@ -205,7 +205,7 @@ def _vectors_to_arrays(rows: DataFrame) -> DataFrame:
     from pyspark.ml.functions import vector_to_array  # slow to import: it loads pandas and SciPy
 
     vectors = {name for name, kind in rows.dtypes if kind == "vector"}
-    columns = ((name, named_column(name)) for name in rows.columns)
+    columns = ((name, quote_column(name)) for name in rows.columns)
     return rows.select(*((vector_to_array(c) if name in vectors else c).alias(name) for name, c in columns))
 
 
@@ -218,7 +218,7 @@ def _flag_violations(rows: DataFrame, fields: Sequence[Field], properties: Mappi
     try:
         flags = [F.when(~F.expr(sql).eqNullSafe(True), F.lit(f"({sql})")) for sql in constraints]
         violation = F.coalesce(*flags, F.lit(None).cast("string")).alias("__violation")
-        return complete.select(*map(named_column, rows.columns), violation)
+        return complete.select(*map(quote_column, rows.columns), violation)
     except AnalysisException as e:
         raise ConfigError(f"Spark cannot evaluate the constraints {constraints}. Choose another output path.") from e
 

@@ -13,11 +13,11 @@ from pyspark.sql import DataFrame, Observation, SparkSession
 from pyspark.sql import functions as F
 
 from sparkdl.api import TrainedModel, load
-from sparkdl.backends.spark.errors import readable_errors
+from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.backends.spark.hadoop_fs import spark_path
 from sparkdl.config import LakeConfig
 from sparkdl.credentials import is_masked
-from sparkdl.data.spark.columns import named_column
+from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.delta_output import DeltaOutput
 from sparkdl.lake.partitions.values import normalize_value
@@ -134,7 +134,7 @@ def score_partition(
             return version, None
         scored = _score_with_version(source.read(manifest, [value]), version, model)
         if form == "delta" and config.type == "timestamp":  # TIMESTAMP_NTZ would require a newer Delta protocol
-            scored = scored.withColumn(config.partition, named_column(config.partition).cast("timestamp"))
+            scored = scored.withColumn(config.partition, quote_column(config.partition).cast("timestamp"))
         rows = table.write(scored) if form == "delta" else _write_parquet(scored, str(out), config.partition)
     if not rows:
         raise DataError(f"Partition {value} of the lake has no rows. {out} is unchanged.")
@@ -156,7 +156,7 @@ def _write_parquet(scored: DataFrame, path: str, partition: str) -> int:
     """Overwrite only the partitions that occur in `scored`, and return the number of rows written."""
     observation = Observation()
     writer = scored.observe(observation, F.count(F.lit(1)).alias("rows")).write.partitionBy(partition)
-    with readable_errors():
+    with translate_spark_errors():
         writer.mode("overwrite").option("partitionOverwriteMode", "dynamic").parquet(
             spark_path(path, scored.sparkSession)
         )

@@ -18,10 +18,10 @@ from pyspark.sql import types as T
 from sparkdl._typing import Shape
 from sparkdl.api import TrainedModel, load
 from sparkdl.api.inference.spark import is_case_sensitive, match_names
-from sparkdl.config import SCHEMA, ModelConfig, TrainingConfig, Where, changed
+from sparkdl.config import SCHEMA, ConfigLocation, ModelConfig, TrainingConfig, apply_overrides
 from sparkdl.data import DataSpec
 from sparkdl.data.spark.sampling import detect_kinds
-from sparkdl.data.spark.vector_metadata import classes_of, with_entries
+from sparkdl.data.spark.vector_metadata import expand_vector_columns, list_indexed_classes
 from sparkdl.errors import ConfigError
 from sparkdl.ml.objects import OBJECTS, SOURCE, as_object
 from sparkdl.ml.params import get_param_values, list_feature_columns
@@ -57,14 +57,16 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
     options |= {key: values[p] for key, p in (("epochs", "maxIter"), ("batch_size", "batchSize")) if p in values}
     if "seed" not in options or params.isSet("seed"):
         options["seed"] = values["seed"] % SEED_MODULUS
-    training = SCHEMA.build(TrainingConfig, options, Where(SOURCE, "training"))
+    training = SCHEMA.build(TrainingConfig, options, ConfigLocation(SOURCE, "training"))
     loss = _choose_loss(values.get("loss"), default_loss)
     spec, network = _choose_network(df, _build_spec(df, list_feature_columns(params), values), values, full_batch)
     optimizer = values.get("optimizer")
     config = network if isinstance(network, ModelConfig) else ModelConfig()
     if "stepSize" in values and not full_batch:
         lr = {"lr": values["stepSize"]}
-        optimizer = changed("optimizer", optimizer, lr) if isinstance(optimizer, Optimizer) else (optimizer or {}) | lr
+        optimizer = (
+            apply_overrides("optimizer", optimizer, lr) if isinstance(optimizer, Optimizer) else (optimizer or {}) | lr
+        )
     return {
         "net": network,
         "spec": spec,
@@ -129,7 +131,7 @@ def _list_classes(df: DataFrame, label: object, values: Mapping[str, Any]) -> tu
         return None
     if "layers" in values and label in df.columns and isinstance(df.schema[label].dataType, T.NumericType):
         return tuple(map(float, range(values["layers"][-1])))
-    return classes_of(df, label)
+    return list_indexed_classes(df, label)
 
 
 def _build_spec(df: DataFrame, features: list[str], values: Mapping[str, Any]) -> DataSpec:
@@ -138,7 +140,7 @@ def _build_spec(df: DataFrame, features: list[str], values: Mapping[str, Any]) -
     dtype = df.schema[features[0]].dataType if len(features) == 1 and features[0] in df.columns else None
     if isinstance(dtype, T.StructType) and set(dtype.names) >= IMAGE_FIELDS:
         options = {"image": "spark", **options}
-    return SCHEMA.build(DataSpec, options, Where(SOURCE, "data"))
+    return SCHEMA.build(DataSpec, options, ConfigLocation(SOURCE, "data"))
 
 
 def _choose_network(df: DataFrame, spec: DataSpec, values: Mapping[str, Any], full_batch: bool) -> tuple[DataSpec, Any]:
@@ -154,7 +156,7 @@ def _choose_network(df: DataFrame, spec: DataSpec, values: Mapping[str, Any], fu
     if not full_batch:  # the presets use dropout, which L-BFGS does not support
         if spec.image != "none" or len(spec.shape or ()) == 3:
             return spec, "cnn"
-        tabular = with_entries(df, spec)
+        tabular = expand_vector_columns(df, spec)
         if tabular.entries or spec.columns or not is_array or _is_sparse(df, spec, values.get("initialModel")):
             return tabular, "tabular"
     numeric = is_array or all(isinstance(dtype, T.NumericType | T.BooleanType) for dtype in types)

@@ -13,7 +13,7 @@ from pyspark.ml.param import Param, Params, TypeConverters
 from typing_extensions import Self
 
 from sparkdl.api import TrainedModel
-from sparkdl.api.inference.scoring import MAX_EXACT_INTEGER, Outputs
+from sparkdl.api.inference.scoring import MAX_EXACT_INTEGER, OutputColumns
 from sparkdl.errors import ConfigError
 from sparkdl.ml.params import NameOrDict, NetworkLike, with_setters
 from sparkdl.ml.stages import NetworkEstimator, NetworkModel
@@ -217,8 +217,8 @@ class NeuralNetworkClassificationModel(NetworkModel, _ClassifierParams, Probabil
     def _has_numeric_labels(self) -> bool:
         return type(self._classes[0]) in (int, float) and max(map(abs, self._classes)) <= MAX_EXACT_INTEGER
 
-    def _get_outputs(self) -> Outputs:
-        return Outputs(
+    def _get_outputs(self) -> OutputColumns:
+        return OutputColumns(
             self.getPredictionCol(),
             self.getProbabilityCol(),
             self.getRawPredictionCol(),

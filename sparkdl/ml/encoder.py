@@ -23,14 +23,14 @@ from typing_extensions import Self
 from sparkdl import pretrained
 from sparkdl.api.inference.arrow_function import create_udf
 from sparkdl.api.inference.spark import is_case_sensitive, match_names
-from sparkdl.backends.spark.broadcast import SharedValue, share_once
-from sparkdl.backends.spark.hadoop_fs import files_for
+from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
+from sparkdl.backends.spark.hadoop_fs import get_session_filesystem
 from sparkdl.data.schema import check_columns
-from sparkdl.data.spark.columns import named_column
+from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.ml.persistence import StageReader, StageWriter
-from sparkdl.storage.tensors import check_seal, pack, seal, unpack
-from sparkdl.train.step.allocator import USUAL, hold
+from sparkdl.storage.tensors import compute_checksum, pack, unpack, verify_checksum
+from sparkdl.train.step.allocator import USUAL, retain_freed_memory
 
 __all__ = ["PretrainedEncoder"]
 
@@ -131,15 +131,15 @@ class PretrainedEncoder(Transformer, HasInputCol, HasOutputCol, MLWritable, MLRe
                 f"The {encoder.modality} encoder {encoder.name!r} takes a {expected.typeName()} column, but {source!r} "
                 f"is {actual.simpleString()}."
             )
-        encode = create_udf(partial(_encode_batches, share_once(spark, encoder)), T.ArrayType(T.FloatType()))
+        encode = create_udf(partial(_encode_batches, broadcast_cached(spark, encoder)), T.ArrayType(T.FloatType()))
         size = {"ml_attr": {"num_attrs": encoder.dim}}  # spares later stages a job to find the vector size
-        return dataset.select("*", array_to_vector(encode(named_column(source))).alias(output, metadata=size))
+        return dataset.select("*", array_to_vector(encode(quote_column(source))).alias(output, metadata=size))
 
 
 def _encode_batches(
     shared: SharedValue[pretrained.Encoder], batches: Iterator[tuple[pa.Array, ...]]
 ) -> Iterator[pa.Array]:
-    hold(USUAL)
+    retain_freed_memory(USUAL)
     for (values,) in batches:
         vectors = shared.value.encode(value.as_py() for value in values)
         yield pa.ListArray.from_arrays(np.arange(len(vectors) + 1, dtype=np.int32) * vectors.shape[1], vectors.ravel())
@@ -148,15 +148,15 @@ def _encode_batches(
 class _EncoderWriter(StageWriter):
     def contents(self) -> dict[str, bytes]:
         data = pack(self._stage._load_encoder().to_tensors())
-        return {ENCODER_FILE: data, CHECKSUM_FILE: json.dumps(seal(data)).encode(), **super().contents()}
+        return {ENCODER_FILE: data, CHECKSUM_FILE: json.dumps(compute_checksum(data)).encode(), **super().contents()}
 
 
 class _EncoderReader(StageReader[PretrainedEncoder]):
     def load(self, path: str | os.PathLike[str]) -> PretrainedEncoder:
-        stage, files = super().load(path), files_for(os.fspath(path), self.sparkSession)
+        stage, files = super().load(path), get_session_filesystem(os.fspath(path), self.sparkSession)
         try:
             data = files.read_bytes(posixpath.join(path, ENCODER_FILE))
-            check_seal(data, json.loads(files.read_bytes(posixpath.join(path, CHECKSUM_FILE))))
+            verify_checksum(data, json.loads(files.read_bytes(posixpath.join(path, CHECKSUM_FILE))))
         except (FileNotFoundError, ValueError, KeyError) as e:
             raise ModelFormatError(f"The encoder saved in {path} cannot be read: {e}") from e
         stage._loaded = {stage._get_load_arguments(): pretrained.Encoder.from_tensors(unpack(data))}

@@ -6,8 +6,8 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from sparkdl.api.training.settings import named
-from sparkdl.codec import NotSerializableError, Where, list_keys
+from sparkdl.api.training.settings import resolve_component
+from sparkdl.codec import ConfigLocation, NotSerializableError, list_keys
 from sparkdl.config import SCHEMA, ModelConfig, TrainingConfig
 from sparkdl.config.changes import SECTIONS
 from sparkdl.data import DataSpec
@@ -30,7 +30,7 @@ OBJECTS = (*BASE_CLASSES, "network", "callbacks")  # params whose values represe
 # Params that stay dicts: the dataclass that defines their keys, and the keys that are set through other params.
 DICT_PARAMS: dict[str, tuple[type, tuple[str, ...]]] = {
     "data": (DataSpec, ("features", "label", "weight", "valid_column", "target", "task", "dtype", "entries")),
-    "training": (TrainingConfig, ("master", "workers")),
+    "training": (TrainingConfig, ("backend", "workers")),
 }
 
 
@@ -49,7 +49,7 @@ def converter(name: str) -> Callable[[Any], Any]:
 
 def as_object(name: str, value: Any) -> Any:
     """Build the object that the value of the param `name` represents. Raise ValueError or TypeError if invalid."""
-    where = Where(SOURCE, name, python=True)
+    where = ConfigLocation(SOURCE, name, python=True)
     where.check_depth(value)
     if name in DICT_PARAMS:
         return _normalize_dict(value, *DICT_PARAMS[name], where)
@@ -63,7 +63,7 @@ def as_object(name: str, value: Any) -> Any:
         return decode_loss(value)
     if not isinstance(value, str | Mapping):
         raise InvalidTypeError(f"{name} must be a sparkdl {name} object, a name or a dict; got {type(value).__name__}.")
-    return named(name, value, SOURCE)
+    return resolve_component(name, value, SOURCE)
 
 
 def _dump_param(name: str, value: Any) -> Any:
@@ -82,7 +82,7 @@ def _dump_param(name: str, value: Any) -> Any:
     return {"function": f"{module}:{function}"} if importable else value
 
 
-def _normalize_dict(value: Any, cls: type, excluded: tuple[str, ...], where: Where) -> dict[str, Any]:
+def _normalize_dict(value: Any, cls: type, excluded: tuple[str, ...], where: ConfigLocation) -> dict[str, Any]:
     """Validate a dict of some of the keys of `cls`, and convert its values to plain data."""
     if isinstance(value, Training):
         # Compare types too: an explicit epochs=10 must override a preset, unlike the default DefaultInt(10).
@@ -98,7 +98,7 @@ def _normalize_dict(value: Any, cls: type, excluded: tuple[str, ...], where: Whe
     return {key: SCHEMA.dump(item, kinds[key]) for key, item in converted.items() if item is not None}
 
 
-def _read_network(value: Any, where: Where) -> Any:
+def _read_network(value: Any, where: ConfigLocation) -> Any:
     """Convert the `network` param to a zoo name, a layer, a builder function or a ModelConfig."""
     if isinstance(value, str) and ":" not in value:
         if value not in ZOO:

@@ -16,7 +16,7 @@ from pyspark.ml.util import DefaultParamsReader, DefaultParamsWriter, MLReader, 
 
 from sparkdl._compat import check_format_version
 from sparkdl.api import TrainedModel, load
-from sparkdl.backends.spark.hadoop_fs import files_for
+from sparkdl.backends.spark.hadoop_fs import get_session_filesystem
 from sparkdl.data.spark.session import is_connect
 from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.ml.summary import TrainingSummary
@@ -46,7 +46,7 @@ class StageWriter(MLWriter):
             ConfigError: If the path exists and `overwrite()` was not called, or a param cannot be serialized.
         """
         path = os.fspath(path)
-        files, contents = files_for(path, self.sparkSession), self.contents()
+        files, contents = get_session_filesystem(path, self.sparkSession), self.contents()
         try:
             publish_folder(files, path, contents, self.shouldOverwrite)
         except FileExistsError as e:
@@ -122,10 +122,10 @@ class StageReader(MLReader[Any], Generic[S]):
             stage.summary = TrainingSummary(stage.trained.history, **metadata[SUMMARY])
             if version < 2 and stage.hasParam("indexByLabel"):  # existing consumers rely on the vector positions
                 stage.setIndexByLabel(False)
-        elif files_for(path, self.sparkSession).exists(posixpath.join(path, INITIAL)):
+        elif get_session_filesystem(path, self.sparkSession).exists(posixpath.join(path, INITIAL)):
             stage._set(**{INITIAL: load(posixpath.join(path, INITIAL))})
         for folder in stage.nested:
-            if files_for(path, self.sparkSession).exists(posixpath.join(path, folder)):
+            if get_session_filesystem(path, self.sparkSession).exists(posixpath.join(path, folder)):
                 inner: Any = DefaultParamsReader.loadParamsInstance(posixpath.join(path, folder), context)
                 setattr(stage, folder, inner)
         for name in SEARCH_RESULTS:

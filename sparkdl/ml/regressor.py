@@ -11,7 +11,7 @@ from pyspark.ml.regression import RegressionModel, Regressor
 from typing_extensions import Self
 
 from sparkdl.api import TrainedModel
-from sparkdl.api.inference.scoring import Outputs
+from sparkdl.api.inference.scoring import OutputColumns
 from sparkdl.ml.params import NameOrDict, NetworkLike, with_setters
 from sparkdl.ml.stages import NetworkEstimator, NetworkModel
 from sparkdl.nn import MSE, Loss
@@ -89,5 +89,5 @@ class NeuralNetworkRegressionModel(NetworkModel, RegressionModel[Any]):
 
     __module__ = "sparkdl.ml"
 
-    def _get_outputs(self) -> Outputs:
-        return Outputs(self.getPredictionCol())
+    def _get_outputs(self) -> OutputColumns:
+        return OutputColumns(self.getPredictionCol())

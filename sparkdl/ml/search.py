@@ -12,7 +12,7 @@ from pyspark.ml.param import Param, Params, TypeConverters
 from pyspark.sql import DataFrame
 from typing_extensions import Self
 
-from sparkdl.config import SCHEMA, Where
+from sparkdl.config import SCHEMA, ConfigLocation
 from sparkdl.config.search_space import read_space, write_space
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.ml.arguments import match_param_columns
@@ -32,12 +32,12 @@ def _convert_space(value: Any) -> dict[str, Any]:
             f"space must be a dict from configuration keys to candidate values; got {type(value).__name__}."
         )
     dicts = {key: choices for key, choices in value.items() if isinstance(choices, Mapping)}
-    parsed = read_space(dicts, Where(SOURCE, "space")).distributions if dicts else {}
+    parsed = read_space(dicts, ConfigLocation(SOURCE, "space")).distributions if dicts else {}
     return write_space(Space.of({key: parsed.get(key, choices) for key, choices in value.items()}))
 
 
 def _convert_sampler(value: Any) -> dict[str, Any]:
-    table: dict[str, Any] = SCHEMA.dump(SCHEMA.convert(Sampler, value, Where(SOURCE, "sampler")), Sampler)
+    table: dict[str, Any] = SCHEMA.dump(SCHEMA.convert(Sampler, value, ConfigLocation(SOURCE, "sampler")), Sampler)
     return table
 
 
@@ -120,9 +120,9 @@ class NeuralNetworkSearch(_SearchParams, PersistentStage, Estimator["NeuralNetwo
         if estimator is None or not self.isSet("space"):
             raise ConfigError("NeuralNetworkSearch requires both estimator and space. Pass them to the constructor.")
         options: dict[str, Any] = {param.name: value for param, value in self.extractParamMap().items()}
-        options["space"] = read_space(options["space"], Where(SOURCE, "space")).distributions
+        options["space"] = read_space(options["space"], ConfigLocation(SOURCE, "space")).distributions
         if "sampler" in options:
-            options["sampler"] = SCHEMA.convert(Sampler, options["sampler"], Where(SOURCE, "sampler"))
+            options["sampler"] = SCHEMA.convert(Sampler, options["sampler"], ConfigLocation(SOURCE, "sampler"))
         if "parallelism" in options:
             options["slots"] = options.pop("parallelism")
         dataset = match_param_columns(estimator, dataset)

@@ -17,7 +17,7 @@ from pyspark.sql import DataFrame
 from typing_extensions import Self
 
 from sparkdl.api import TrainedModel, fit
-from sparkdl.api.inference.scoring import Outputs, Scorer
+from sparkdl.api.inference.scoring import OutputColumns, Scorer
 from sparkdl.api.inference.spark import select_inputs, transform
 from sparkdl.api.inspection.attributions import Explainer
 from sparkdl.api.sources import is_spark_frame
@@ -152,7 +152,7 @@ class NetworkModel(NetworkParams, PersistentStage):
         return float(prediction)
 
     @abstractmethod
-    def _get_outputs(self) -> Outputs:
+    def _get_outputs(self) -> OutputColumns:
         """Return the output columns and decision rule that the current params select."""
 
     def _transform(self, dataset: DataFrame) -> DataFrame:
@@ -162,7 +162,7 @@ class NetworkModel(NetworkParams, PersistentStage):
             outputs = replace(outputs, attributions=values["attributionsCol"], explainer=explainer)
         return transform(dataset, self._create_scorer(outputs), renamed=self._map_columns())
 
-    def _create_scorer(self, outputs: Outputs) -> Scorer:
+    def _create_scorer(self, outputs: OutputColumns) -> Scorer:
         return Scorer(self.trained.model, self.trained.params, self.trained.data, outputs)
 
     def _map_columns(self) -> dict[str, str]:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from sparkdl.train import Callback, History, Run
+from sparkdl.train import Callback, History, TrainState
 
 __all__ = ["Stopwatch", "TrainingSummary"]
 
@@ -59,11 +59,11 @@ class Stopwatch(Callback):
         self.seconds[self._phase] = self.seconds.get(self._phase, 0.0) + now - self._phase_start
         self._phase, self._phase_start = name, now
 
-    def step_end(self, run: Run, logs: Mapping[str, Any]) -> None:
+    def step_end(self, run: TrainState, logs: Mapping[str, Any]) -> None:
         """Start the "training" phase at the first optimizer step."""
         if self._phase != "training":
             self.phase("training")
 
-    def end(self, run: Run) -> None:
+    def end(self, run: TrainState) -> None:
         """Start the "finishing" phase."""
         self.phase("finishing")

@@ -26,7 +26,17 @@ from sparkdl.nn.initializers import (
     Signs,
     Zeros,
 )
-from sparkdl.nn.layer import Clock, Ctx, Exchange, Grads, Initializer, Layer, Params, ParamSpec, kind_of
+from sparkdl.nn.layer import (
+    Clock,
+    CommunicationHooks,
+    Ctx,
+    Grads,
+    Initializer,
+    Layer,
+    Params,
+    ParamSpec,
+    config_name_of,
+)
 from sparkdl.nn.layers.activation import (
     ELU,
     GELU,
@@ -79,14 +89,14 @@ from sparkdl.nn.losses.basic import MAE, MSE, BinaryCrossEntropy, Huber, Loss, S
 from sparkdl.nn.losses.joint import Joint, Reconstruction
 from sparkdl.nn.losses.margin import BinaryHinge, Hinge, Triplet
 from sparkdl.nn.losses.regression import Poisson, Quantile, Tweedie
-from sparkdl.nn.losses.standardized import Standardized, gives_any_value, plain_loss, standardized
+from sparkdl.nn.losses.standardized import Standardized, has_affine_output, standardized, unwrap_loss
 from sparkdl.nn.losses.vector import CosineDistance, KLDivergence
-from sparkdl.nn.model import Model, Sums
+from sparkdl.nn.model import BatchTotals, Model
 from sparkdl.nn.summary import parameter_table, summary
 from sparkdl.nn.testing import check_layer
 from sparkdl.nn.transforms.fold import for_inference
 from sparkdl.nn.transforms.torchvision import from_torchvision
-from sparkdl.nn.transforms.transfer import Taken, freeze, replace_head, take_weights, thaw
+from sparkdl.nn.transforms.transfer import WeightLoadReport, copy_matching_weights, freeze, replace_head, thaw
 
 __all__ = [
     "ELU",
@@ -107,12 +117,14 @@ __all__ = [
     "AvgPool2D",
     "AvgPool3D",
     "BatchNorm",
+    "BatchTotals",
     "BinaryCrossEntropy",
     "BinaryHinge",
     "Checkpointed",
     "Child",
     "Clip",
     "Clock",
+    "CommunicationHooks",
     "Concat",
     "Constant",
     "Container",
@@ -131,7 +143,6 @@ __all__ = [
     "Elementwise",
     "Embedding",
     "EmbeddingBag",
-    "Exchange",
     "Expand",
     "FeatureTokens",
     "Flatten",
@@ -206,10 +217,8 @@ __all__ = [
     "SoftmaxCrossEntropy",
     "Softplus",
     "Standardized",
-    "Sums",
     "TableEmbedding",
     "Take",
-    "Taken",
     "Tanh",
     "TextEncoder",
     "TransformerBlock",
@@ -217,25 +226,26 @@ __all__ = [
     "Tweedie",
     "UpSample2D",
     "VisionTransformer",
+    "WeightLoadReport",
     "ZeroPad2D",
     "Zeros",
     "check_layer",
+    "config_name_of",
+    "copy_matching_weights",
     "decode_layer",
     "decode_loss",
     "encode",
     "for_inference",
     "freeze",
     "from_torchvision",
-    "gives_any_value",
+    "has_affine_output",
     "initializers",
-    "kind_of",
     "parameter_table",
-    "plain_loss",
     "replace_head",
     "standardized",
     "summary",
-    "take_weights",
     "thaw",
+    "unwrap_loss",
 ]
 
 if not TYPE_CHECKING:  # a module __getattr__ would make type checkers accept any name

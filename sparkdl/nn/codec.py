@@ -13,12 +13,12 @@ from dataclasses import is_dataclass
 from typing import Any
 
 from sparkdl._text import suggest
-from sparkdl.codec import Named, Schema, Where
+from sparkdl.codec import ConfigLocation, NamedVariants, Schema
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Input
 from sparkdl.nn import initializers
 from sparkdl.nn.containers import checkpointed, graph, sequential
-from sparkdl.nn.layer import Layer, kind_of, to_snake_case
+from sparkdl.nn.layer import Layer, config_name_of, to_snake_case
 from sparkdl.nn.layers import (
     activation,
     attention,
@@ -54,7 +54,7 @@ CustomClasses = Mapping[str, type] | Iterable[type]
 
 
 def _by_kind(*classes: type) -> dict[str, type[Any]]:
-    return {kind_of(cls): cls for cls in classes}
+    return {config_name_of(cls): cls for cls in classes}
 
 
 LAYERS: dict[str, type[Layer]] = _by_kind(
@@ -229,7 +229,7 @@ def decode_layer(data: Mapping[str, Any], custom: CustomClasses | None = None, *
     """
     nested = _build_family({**LAYERS, **INITIALIZERS, **PARTS}, None, custom, legacy)
     schema = Schema({Layer: _build_family(LAYERS, Layer, custom, legacy)}, tagged=nested)
-    layer: Layer = schema.convert(Layer, data, Where("", "layer", python=True))
+    layer: Layer = schema.convert(Layer, data, ConfigLocation("", "layer", python=True))
     return layer
 
 
@@ -249,16 +249,18 @@ def decode_loss(data: Mapping[str, Any], custom: CustomClasses | None = None, *,
     """
     nested = _build_family(LOSSES, None, custom, legacy)
     schema = Schema({Loss: _build_family(LOSSES, Loss, custom, legacy)}, tagged=nested)
-    loss: Loss = schema.convert(Loss, data, Where("", "loss", python=True))
+    loss: Loss = schema.convert(Loss, data, ConfigLocation("", "loss", python=True))
     return loss
 
 
-def _build_family(built_in: Mapping[str, type], base: type | None, custom: CustomClasses | None, legacy: bool) -> Named:
+def _build_family(
+    built_in: Mapping[str, type], base: type | None, custom: CustomClasses | None, legacy: bool
+) -> NamedVariants:
     """Combine built-in classes with a lookup of custom subclasses of `base` (None also allows initializers)."""
-    supplied = dict(custom) if isinstance(custom, Mapping) else {kind_of(cls): cls for cls in custom or ()}
+    supplied = dict(custom) if isinstance(custom, Mapping) else {config_name_of(cls): cls for cls in custom or ()}
     classes = {kind: cls for kind, cls in built_in.items() if not legacy or kind in LEGACY_KINDS}
 
-    def find_custom(kind: str, where: Where) -> type:
+    def find_custom(kind: str, where: ConfigLocation) -> type:
         module, _, qualname = kind.rpartition(":")
         name = qualname.rpartition(".")[2]
         for key, cls in supplied.items():
@@ -276,7 +278,7 @@ def _build_family(built_in: Mapping[str, type], base: type | None, custom: Custo
             f"before loading, or pass it explicitly: load(path, {argument}={{{to_snake_case(name)!r}: YourClass}})."
         )
 
-    return Named(classes, tag="kind", find_custom=find_custom)
+    return NamedVariants(classes, tag="kind", find_custom=find_custom)
 
 
 def _list_candidates(module: str, qualname: str) -> list[type]:

@@ -31,7 +31,7 @@ class Cost:
         """Return the cost of running this computation and then `other`; depths add up."""
         return self._plus(other, self.depth + other.depth)
 
-    def beside(self, other: Cost) -> Cost:
+    def in_parallel_with(self, other: Cost) -> Cost:
         """Return the cost of running this computation in parallel with `other`; the larger depth applies."""
         return self._plus(other, max(self.depth, other.depth))
 

@@ -18,19 +18,19 @@ from sparkdl.nn.layer import Grads
 from sparkdl.ops.matmul import add_matmul, matmul
 
 __all__ = [
-    "Fresh",
     "FrozenAccumulator",
     "Gradients",
+    "LazyAccumulator",
     "add",
     "add_product",
-    "fresh",
     "get_accumulator",
-    "wanted",
+    "needs_gradient",
+    "wrap_accumulators",
     "zero_untouched",
 ]
 
 
-class Fresh:
+class LazyAccumulator:
     """A gradient accumulator whose memory is uninitialized until its first use."""
 
     __slots__ = ("array", "empty")
@@ -77,7 +77,7 @@ class Gradients(MutableMapping[str, Any]):
 
     def __getitem__(self, name: str) -> Any:
         accumulator = self.places[name]
-        return accumulator.settled() if isinstance(accumulator, Fresh | FrozenAccumulator) else accumulator
+        return accumulator.settled() if isinstance(accumulator, LazyAccumulator | FrozenAccumulator) else accumulator
 
     def __setitem__(self, name: str, value: Any) -> None:
         """Allow `g[name] += value`. Raise ValueError if a different array is assigned."""
@@ -97,7 +97,7 @@ class Gradients(MutableMapping[str, Any]):
         return len(self.places)
 
 
-def fresh(g: Mapping[str, Any]) -> Gradients:
+def wrap_accumulators(g: Mapping[str, Any]) -> Gradients:
     """Wrap nested uninitialized arrays as gradient accumulators."""
     return Gradients(g)
 
@@ -106,7 +106,7 @@ def zero_untouched(g: Grads) -> None:
     """Zero, in place, the accumulators that have received no gradient."""
     if isinstance(g, Gradients):
         for accumulator in g.places.values():
-            if isinstance(accumulator, Fresh):
+            if isinstance(accumulator, LazyAccumulator):
                 accumulator.settled()
             elif isinstance(accumulator, Gradients):
                 zero_untouched(accumulator)
@@ -117,11 +117,11 @@ def get_accumulator(g: Grads, name: str) -> Any:
     return g.places[name] if isinstance(g, Gradients) else _wrap_accumulator(g[name], fresh=False)
 
 
-def wanted(g: Grads, *names: str) -> bool:
+def needs_gradient(g: Grads, *names: str) -> bool:
     """Return whether any of the named parameters needs a gradient. With no names, check all of `g`."""
     accumulators = [get_accumulator(g, name) for name in names or g]
     return any(
-        wanted(each) if isinstance(each, Gradients) else not isinstance(each, FrozenAccumulator)
+        needs_gradient(each) if isinstance(each, Gradients) else not isinstance(each, FrozenAccumulator)
         for each in accumulators
     )
 
@@ -130,7 +130,7 @@ def add(into: Any, value: Array) -> None:
     """Add `value` to the gradient accumulator `into`, in place."""
     if isinstance(into, FrozenAccumulator):
         return
-    if isinstance(into, Fresh) and into.empty:
+    if isinstance(into, LazyAccumulator) and into.empty:
         np.copyto(into.filled(), value)
     else:
         _as_array(into)[...] += value
@@ -140,14 +140,14 @@ def add_product(into: Any, a: Array, b: Array) -> None:
     """Add `a @ b` to the contiguous accumulator `into`, in place. a is (R, K) and b is (K, C)."""
     if isinstance(into, FrozenAccumulator):
         return
-    if isinstance(into, Fresh) and into.empty:
+    if isinstance(into, LazyAccumulator) and into.empty:
         matmul(a, b, into.filled().reshape(len(a), b.shape[1]))
     else:
         add_matmul(a, b, _as_array(into).reshape(len(a), b.shape[1]))
 
 
 def _as_array(into: Any) -> Array:
-    array: Array = into.settled() if isinstance(into, Fresh) else into
+    array: Array = into.settled() if isinstance(into, LazyAccumulator) else into
     return array
 
 
@@ -156,4 +156,4 @@ def _wrap_accumulator(value: Any, fresh: bool) -> Any:
         return Gradients(value, fresh)
     if not value.flags.writeable:
         return FrozenAccumulator(value)
-    return Fresh(value) if fresh else value
+    return LazyAccumulator(value) if fresh else value

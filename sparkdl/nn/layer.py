@@ -26,18 +26,18 @@ from sparkdl.nn.cost import Cost
 __all__ = [
     "Array",
     "Clock",
+    "CommunicationHooks",
     "Ctx",
-    "Exchange",
     "Grads",
     "Initializer",
     "Layer",
     "ParamSpec",
     "Params",
-    "RowSharing",
     "Shape",
+    "TensorParallelOps",
     "add_memory_cost",
     "check_complete",
-    "kind_of",
+    "config_name_of",
 ]
 
 Initializer = Callable[[np.random.Generator, Shape], Array]
@@ -65,7 +65,7 @@ class Clock(Protocol):
     def span(self, name: str) -> AbstractContextManager[None]: ...
 
 
-class RowSharing(Protocol):
+class TensorParallelOps(Protocol):
     """Collectives for tensor parallelism, where each worker holds a shard of a layer's weights.
 
     Activations move between two layouts: this worker's n rows with all K features, (n, ..., K), and all N rows with
@@ -86,7 +86,7 @@ class RowSharing(Protocol):
 
 
 @dataclass(frozen=True)
-class Exchange:
+class CommunicationHooks:
     """Hooks through which layers communicate with other workers. Hooks that a strategy does not use are None.
 
     Args:
@@ -100,7 +100,7 @@ class Exchange:
     ready: Callable[[str], None] | None = None
     allreduce: Callable[[Array], None] | None = None
     outer: Callable[[Any, Array, Array], bool] | None = None
-    rows: RowSharing | None = None
+    rows: TensorParallelOps | None = None
 
 
 @dataclass(frozen=True)
@@ -121,7 +121,7 @@ class Ctx:
     rng: np.random.Generator | None = None
     clock: Clock | None = None
     path: str = ""
-    exchange: Exchange = Exchange()
+    exchange: CommunicationHooks = CommunicationHooks()
     dx: bool = True
     keep: bool = True
 
@@ -247,7 +247,7 @@ def add_memory_cost(layer: Layer, in_shape: Shape, operations: Cost) -> Cost:
 
 
 @functools.cache
-def kind_of(cls: type) -> str:
+def config_name_of(cls: type) -> str:
     """Return a class's name as used in configurations and parameter paths: `MaxPool2D` gives "max_pool2d"."""
     return to_snake_case(cls.__name__)
 

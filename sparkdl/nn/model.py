@@ -14,7 +14,7 @@ from numpy.typing import DTypeLike
 
 from sparkdl._typing import Array, Shape
 from sparkdl.compiled import enabled
-from sparkdl.compiled.tiles import wide
+from sparkdl.compiled.tiles import has_avx512
 from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Inputs
 from sparkdl.nn.containers.sequential import Sequential, run_backward, run_forward
@@ -24,7 +24,7 @@ from sparkdl.nn.layers.activation import Sigmoid, Softmax
 from sparkdl.nn.layout import Constants, Layout
 from sparkdl.nn.losses.basic import Loss
 
-__all__ = ["Model", "Objective", "Sums"]
+__all__ = ["BatchTotals", "Model", "Objective"]
 
 Objective = Callable[[Array, Array, Array | None], tuple[float, float, Array]]  # the signature of Loss.__call__
 # Inference runs in chunks small enough that a layer's output is still in the CPU cache when the next layer reads it.
@@ -36,7 +36,7 @@ NON_AVX512_FACTOR = (
 )
 
 
-class Sums(NamedTuple):
+class BatchTotals(NamedTuple):
     """Totals of one batch: weighted loss, sample weight and row count. Means are taken after summing over workers."""
 
     loss: float
@@ -96,7 +96,7 @@ class Model:
         """Shape of one sample's output z."""
         return self.net.out_shape(self.in_shape)
 
-    def with_rows(self, rows: Mapping[str, int]) -> Model:
+    def with_embedding_rows(self, rows: Mapping[str, int]) -> Model:
         """Return a copy whose embedding tables named in `rows` have the given row counts, for sparse updates."""
         model = copy.copy(self)
         vars(model)["layout"] = self.layout.resized(rows)  # the other cached properties stay valid
@@ -106,10 +106,10 @@ class Model:
         """Return a randomly initialized flat parameter vector of shape (layout.size,)."""
         return self.layout.init(rng, dtype)
 
-    def rows_at_once(self, dtype: DTypeLike) -> int:
+    def inference_chunk_rows(self, dtype: DTypeLike) -> int:
         """Return the inference chunk size for `dtype`: 1,024 rows, or fewer if activations are large."""
         max_values: int = CHUNK_BYTES // np.dtype(dtype).itemsize
-        factor = NON_AVX512_FACTOR if enabled(dtype) and not wide() else 1
+        factor = NON_AVX512_FACTOR if enabled(dtype) and not has_avx512() else 1
         cached_rows = max(MIN_CHUNK_ROWS, factor * max_values // max(self._activation_traffic, 1))
         return max(1, min(CHUNK_ROWS, cached_rows, max_values // max(math.prod(self.in_shape), 1)))
 
@@ -124,7 +124,7 @@ class Model:
         self._check_input(x)
         p, ctx = self.layout.tree(params), Ctx(keep=False)
         z = np.empty((len(x), *self.out_shape), params.dtype)
-        step = self.rows_at_once(params.dtype)
+        step = self.inference_chunk_rows(params.dtype)
         for start in range(0, len(x), step):
             rows = slice(start, start + step)
             z[rows] = self.net.forward(p, self.taken(x[rows], params.dtype), ctx)[0]
@@ -148,7 +148,7 @@ class Model:
         ctx: Ctx,
         objective: Objective | None = None,
         first: bool = False,
-    ) -> tuple[Sums, Array]:
+    ) -> tuple[BatchTotals, Array]:
         """Run a forward and a backward pass on one batch, adding the summed gradients to `grad` in place.
 
         An empty batch is skipped, unless layers communicate with other workers during the pass.
@@ -170,12 +170,12 @@ class Model:
         if len(x) == 0 and ctx.exchange.allreduce is None:
             if first:
                 grad[: self.layout.size] = 0
-            return Sums(0.0, 0.0, 0), np.zeros((0, *self.out_shape), params.dtype)
+            return BatchTotals(0.0, 0.0, 0), np.zeros((0, *self.out_shape), params.dtype)
         z, cache = self.forward(params, x, ctx)
         with ctx.span("loss"):
             loss, weight, dz = (objective or self.loss)(z, y, w)
         self.backward(params, cache, dz, grad, replace(ctx, dx=False), first)  # no input gradient is needed
-        return Sums(loss, weight, len(x)), z
+        return BatchTotals(loss, weight, len(x)), z
 
     def forward(self, params: Array, x: Array, ctx: Ctx) -> tuple[Array, Any]:
         """Return the raw outputs (N, *out_shape) for x (N, *in_shape), and the cache for `backward`."""

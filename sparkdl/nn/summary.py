@@ -9,18 +9,18 @@ from sparkdl._text import format_table
 from sparkdl._typing import Shape
 from sparkdl.nn.containers.sequential import Child, Container
 from sparkdl.nn.cost import Cost
-from sparkdl.nn.layer import kind_of
+from sparkdl.nn.layer import config_name_of
 from sparkdl.nn.model import Model
 from sparkdl.ops.int8 import Int8Matrix
 
-__all__ = ["Text", "parameter_table", "summary"]
+__all__ = ["DisplayText", "parameter_table", "summary"]
 
 INDENT = "  "
 ITEM_BYTES = 4  # of a float32
 Row = tuple[str, ...]
 
 
-class Text(str):
+class DisplayText(str):
     """A multi-line string that notebooks display without quotes or escapes."""
 
     __slots__ = ()
@@ -29,7 +29,7 @@ class Text(str):
         return str(self)
 
 
-def summary(model: Model, cost: bool = False) -> Text:
+def summary(model: Model, cost: bool = False) -> DisplayText:
     """Format a table of a model's layers, with output shapes, parameter counts and multiply-adds per sample.
 
     Sublayers are indented below their container, whose own row excludes them.
@@ -49,7 +49,7 @@ def summary(model: Model, cost: bool = False) -> Text:
     if isinstance(net, Container):
         rows += _build_rows(net, model.in_shape, "", cost)
     else:
-        rows.append(_build_row(Child(kind_of(type(net)), net, model.in_shape), "", cost))
+        rows.append(_build_row(Child(config_name_of(type(net)), net, model.in_shape), "", cost))
     total = ("total", "", *(f"{n:,}" for n in _list_counts(net.cost(model.in_shape), cost)))
     note = f"{layout.num_trainable:,} trainable parameters"
     if layout.size > layout.num_trainable:
@@ -59,10 +59,10 @@ def summary(model: Model, cost: bool = False) -> Text:
         note += f", {frozen:,} frozen"
     if int8_count:
         note += f", {int8_count:,} in int8"
-    return Text(_format_ruled_table(head, rows, total, "<<" + ">" * (len(head) - 2)) + "\n" + note)
+    return DisplayText(_format_ruled_table(head, rows, total, "<<" + ">" * (len(head) - 2)) + "\n" + note)
 
 
-def parameter_table(model: Model) -> Text:
+def parameter_table(model: Model) -> DisplayText:
     """Format a table of each parameter's name, shape, size and trainability. Frozen parameters come last."""
     layout = model.layout
     rows: list[Row] = [
@@ -74,7 +74,7 @@ def parameter_table(model: Model) -> Text:
         for name, value in layout.constants.items()
     ]
     total = ("total", "", f"{layout.count:,}", "")
-    return Text(_format_ruled_table(("parameter", "shape", "size", "trainable"), rows, total, "<<><"))
+    return DisplayText(_format_ruled_table(("parameter", "shape", "size", "trainable"), rows, total, "<<><"))
 
 
 def _build_rows(container: Container, in_shape: Shape, indent: str, cost: bool) -> Iterator[Row]:

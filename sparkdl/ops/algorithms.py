@@ -25,7 +25,7 @@ import numpy as np
 from sparkdl._text import suggest
 from sparkdl._typing import Array, Shape
 from sparkdl.compiled import enabled
-from sparkdl.compiled.tiles import wide
+from sparkdl.compiled.tiles import has_avx512
 from sparkdl.errors import InvalidValueError
 from sparkdl.ops import conv, direct, fft, winograd
 from sparkdl.ops.window import Pair, Window
@@ -34,7 +34,7 @@ __all__ = [
     "ALGORITHMS",
     "ALGORITHM_CHOICES",
     "Algorithm",
-    "Problem",
+    "ConvProblem",
     "choose",
     "choose_by_heuristic",
     "choose_name",
@@ -54,7 +54,7 @@ TRANSFORM_COST_NUMPY = 60
 GATHER_COST, GATHER_COST_NUMPY = 16.0, 4.0  # cost of gathering one element for im2row, in multiply-adds
 
 
-class Problem(NamedTuple):
+class ConvProblem(NamedTuple):
     """A convolution to choose an algorithm for: input shape (N, H, W, C), filter count, window, groups, dtype."""
 
     x: Shape
@@ -135,7 +135,7 @@ def default_algorithm(algorithm: str = "rule", strict: bool = False) -> Iterator
         _preferred, _strict = before
 
 
-def choose(wish: str, problem: Problem) -> Algorithm:
+def choose(wish: str, problem: ConvProblem) -> Algorithm:
     """Select the convolution algorithm. `wish` is "auto", "rule", "tuned" or an algorithm's name.
 
     Raises:
@@ -144,7 +144,7 @@ def choose(wish: str, problem: Problem) -> Algorithm:
     return ALGORITHMS[choose_name(wish, problem)]
 
 
-def choose_name(wish: str, problem: Problem) -> str:
+def choose_name(wish: str, problem: ConvProblem) -> str:
     """Return the name of the convolution algorithm that `choose` selects."""
     name = _preferred if wish == "auto" else wish
     if name == "tuned":
@@ -164,13 +164,13 @@ def choose_name(wish: str, problem: Problem) -> str:
     return name
 
 
-def choose_by_heuristic(problem: Problem, strict: bool = False) -> str:
+def choose_by_heuristic(problem: ConvProblem, strict: bool = False) -> str:
     """Return the name of the convolution algorithm with the lowest estimated cost."""
     return _choose_by_cost(problem, strict, enabled(problem.dtype))
 
 
 @functools.lru_cache(maxsize=1024)
-def _choose_by_cost(problem: Problem, strict: bool, compiled: bool) -> str:
+def _choose_by_cost(problem: ConvProblem, strict: bool, compiled: bool) -> str:
     win, c, f = problem.win, problem.x[3], problem.filters
     taps = math.prod(win.kernel)
     if not strict and taps >= LARGE_KERNEL and problem.groups == 1 and min(c, f) >= 4 and fft.applies(win, 1):
@@ -183,7 +183,7 @@ def _choose_by_cost(problem: Problem, strict: bool, compiled: bool) -> str:
     return min(work, key=lambda name: work[name])
 
 
-def _is_direct_efficient(problem: Problem) -> bool:
+def _is_direct_efficient(problem: ConvProblem) -> bool:
     """Return whether the compiled direct kernel is efficient: filters larger than 1x1 that fit the cache."""
     win = problem.win
     taps = math.prod(win.kernel)
@@ -191,17 +191,17 @@ def _is_direct_efficient(problem: Problem) -> bool:
     return direct.applies(win, problem.groups) and taps > 1 and win.dilation[1] == 1 and fits_cache
 
 
-def _winograd_work(problem: Problem, m: int, compiled: bool) -> float:
+def _winograd_work(problem: ConvProblem, m: int, compiled: bool) -> float:
     """Estimate the cost of Winograd convolution per output pixel in multiply-adds, including transforms."""
     c, f, a = problem.x[3], problem.filters, m + 2
     oh, ow = problem.win.out_size((problem.x[1], problem.x[2]))
     tiles = problem.x[0] * -(-oh // m) * -(-ow // m)
-    transform_cost = (TRANSFORM_COST if wide() else TRANSFORM_COST_AVX2)[m] if compiled else TRANSFORM_COST_NUMPY
+    transform_cost = (TRANSFORM_COST if has_avx512() else TRANSFORM_COST_AVX2)[m] if compiled else TRANSFORM_COST_NUMPY
     return (tiles * a * a * (c * f + transform_cost * (c + f)) + 30 * a * a * c * f) / problem.pixels
 
 
 @functools.cache
-def tune(problem: Problem, strict: bool, compiled: bool) -> str:
+def tune(problem: ConvProblem, strict: bool, compiled: bool) -> str:
     """Benchmark a forward and backward pass with each applicable algorithm, and return the fastest one's name."""
     rng = np.random.default_rng(0)
     names = [
@@ -224,7 +224,7 @@ def tune(problem: Problem, strict: bool, compiled: bool) -> str:
     return fastest
 
 
-def _run_forward_backward(algorithm: Algorithm, x: Array, W: Array, dy: Array, problem: Problem) -> None:
+def _run_forward_backward(algorithm: Algorithm, x: Array, W: Array, dy: Array, problem: ConvProblem) -> None:
     algorithm.forward(x, W, problem.win, problem.groups, None)
     algorithm.grad_weights(x, dy, problem.win, problem.groups)
     algorithm.grad_data(dy, W, (x.shape[1], x.shape[2]), problem.win, problem.groups)

@@ -43,7 +43,7 @@ class Int8Matrix:
     shape: tuple[int, int]
 
     @classmethod
-    def rounded(cls, W: Array) -> Self:
+    def quantize(cls, W: Array) -> Self:
         """Quantize float weights W (K, M), keeping |w| <= 127 and the kernel's partial sums within 16 bits."""
         scale = np.maximum(
             np.abs(W).max(axis=0, initial=0) / LARGEST, _largest_sums(W) / (LARGEST_SUM - ROUNDING_MARGIN)
@@ -58,7 +58,7 @@ class Int8Matrix:
     def of(cls, w: Array, scale: Array) -> Self:
         """Pack int8 weights w (K, M) with scales (M,). Requantize older models whose sums would overflow."""
         if (_largest_sums(w.astype(scale.dtype)) > LARGEST_SUM).any():
-            return cls.rounded(w * scale)
+            return cls.quantize(w * scale)
         strips = _pad_to_tiles(w).reshape(-1, 4, -(-w.shape[1] // COLUMNS), COLUMNS).transpose(2, 0, 3, 1)
         totals = w.sum(axis=0, dtype=np.int64).astype(scale.dtype)
         return cls(np.ascontiguousarray(strips).view(np.uint8), scale, totals, (w.shape[0], w.shape[1]))

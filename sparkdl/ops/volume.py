@@ -17,7 +17,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from sparkdl._typing import Array, Shape
-from sparkdl.ops.algorithms import Algorithm, Problem, choose
+from sparkdl.ops.algorithms import Algorithm, ConvProblem, choose
 from sparkdl.ops.window import Window, taps
 
 __all__ = ["conv3d", "conv3d_grad_data", "conv3d_grad_weights"]
@@ -87,7 +87,7 @@ def _as_images(y: Array) -> Array:
 def _choose_algorithm(shape: Shape, y: Array, depth: Window, win: Window, groups: int) -> Algorithm:
     """Choose one 2-D convolution algorithm for all blocks of an input of `shape` (N, D, H, W, C)."""
     images = (shape[0] * y.shape[1], shape[2], shape[3], depth.kernel[0] * shape[4])
-    return choose("auto", Problem(images, y.shape[4], win, groups, y.dtype.str))
+    return choose("auto", ConvProblem(images, y.shape[4], win, groups, y.dtype.str))
 
 
 def _iter_batches(shape: Shape, copies: int) -> Iterator[slice]:

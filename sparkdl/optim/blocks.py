@@ -12,7 +12,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.optim.base import Segment
 
-__all__ = ["BLOCK", "Span", "block_slices", "iter_tensor_spans", "merge_spans", "norm", "scratch_for"]
+__all__ = ["BLOCK", "Span", "allocate_scratch", "block_slices", "iter_tensor_spans", "merge_spans", "norm"]
 
 BLOCK = 32768  # elements; a block's weights, gradient, two state vectors and scratch fit the L2 cache
 
@@ -39,7 +39,7 @@ def block_slices(start: int, stop: int) -> Iterator[slice]:
         yield slice(at, min(at + BLOCK, stop))
 
 
-def scratch_for(vec: Array) -> Array:
+def allocate_scratch(vec: Array) -> Array:
     """Allocate a scratch buffer for one block of `vec`."""
     return np.empty(min(BLOCK, vec.size), vec.dtype)
 

@@ -11,7 +11,7 @@ from sparkdl._typing import Array
 from sparkdl.fields import FRACTION, NON_NEGATIVE, POSITIVE
 from sparkdl.optim.adam import adam_direction, update_moments
 from sparkdl.optim.base import Segment, State
-from sparkdl.optim.blocks import block_slices, iter_tensor_spans, norm, scratch_for
+from sparkdl.optim.blocks import allocate_scratch, block_slices, iter_tensor_spans, norm
 from sparkdl.optim.rule import Rule, increment_step
 
 __all__ = ["LAMB", "LARS"]
@@ -44,8 +44,8 @@ class LARS(Rule):
     def step(self, params: Array, grad: Array, state: State, lr: float, segments: Sequence[Segment]) -> None:
         assert params.shape == grad.shape, (params.shape, grad.shape)
         increment_step(state)
-        lr, scratch, velocity = float(lr), scratch_for(params), state["velocity"]
-        for span in iter_tensor_spans(params.size, segments, self.excludes, self.rate_of):
+        lr, scratch, velocity = float(lr), allocate_scratch(params), state["velocity"]
+        for span in iter_tensor_spans(params.size, segments, self.excludes, self.get_lr_multiplier):
             decay = 0.0 if span.excluded else self.weight_decay
             ratio = (
                 1.0
@@ -92,8 +92,8 @@ class LAMB(Rule):
 
     def step(self, params: Array, grad: Array, state: State, lr: float, segments: Sequence[Segment]) -> None:
         assert params.shape == grad.shape, (params.shape, grad.shape)
-        t, lr, scratch = increment_step(state), float(lr), scratch_for(params)
-        for span in iter_tensor_spans(params.size, segments, self.excludes, self.rate_of):
+        t, lr, scratch = increment_step(state), float(lr), allocate_scratch(params)
+        for span in iter_tensor_spans(params.size, segments, self.excludes, self.get_lr_multiplier):
             decay = 0.0 if span.excluded else self.weight_decay
             for at in block_slices(span.start, span.stop):
                 m, v, w, r, s = state["m"][at], state["v"][at], params[at], grad[at], scratch[: at.stop - at.start]

@@ -15,7 +15,7 @@ from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import NON_NEGATIVE, POSITIVE, check_fields
 from sparkdl.optim.base import Optimizer, Segment, State
-from sparkdl.optim.blocks import Span, block_slices, iter_tensor_spans, merge_spans, scratch_for
+from sparkdl.optim.blocks import Span, allocate_scratch, block_slices, iter_tensor_spans, merge_spans
 
 __all__ = ["ElementwiseRule", "Rule", "increment_step"]
 
@@ -76,7 +76,7 @@ class Rule(Optimizer):
         vector = self.exclude_vectors and len(segment.shape) <= 1
         return vector or any(fnmatchcase(segment.name, pattern) for pattern in self.exclude)
 
-    def rate_of(self, segment: Segment) -> float:
+    def get_lr_multiplier(self, segment: Segment) -> float:
         """Look up a parameter's learning rate multiplier.
 
         Args:
@@ -115,7 +115,7 @@ class ElementwiseRule(Rule):
 
     def step(self, params: Array, grad: Array, state: State, lr: float, segments: Sequence[Segment]) -> None:
         assert params.shape == grad.shape, (params.shape, grad.shape)
-        t, lr, scratch = increment_step(state), float(lr), scratch_for(params)
+        t, lr, scratch = increment_step(state), float(lr), allocate_scratch(params)
         base = lr
         for span in _group_spans(self, params.size, tuple(segments)):
             lr = base * span.rate
@@ -136,7 +136,7 @@ class ElementwiseRule(Rule):
 @lru_cache(maxsize=32)
 def _group_spans(rule: Rule, size: int, segments: tuple[Segment, ...]) -> tuple[Span, ...]:
     """Group the parameters into ranges with equal options. Cached, so that patterns are matched only once."""
-    return tuple(merge_spans(iter_tensor_spans(size, segments, rule.excludes, rule.rate_of)))
+    return tuple(merge_spans(iter_tensor_spans(size, segments, rule.excludes, rule.get_lr_multiplier)))
 
 
 def increment_step(state: State) -> int:

@@ -42,7 +42,7 @@ class Schedule(ABC):
         return {}
 
     @property
-    def watches(self) -> str | None:
+    def monitored_metric(self) -> str | None:
         """The name of the metric that the schedule monitors, or None if it monitors none."""
         return None
 
@@ -200,7 +200,7 @@ class OnPlateau(Schedule):
         return {"factor": 1.0, "best": None, "bad": 0}
 
     @property
-    def watches(self) -> str | None:
+    def monitored_metric(self) -> str | None:
         return self.monitor
 
     def observe(self, state: dict[str, Any], logs: Mapping[str, Any]) -> None:
@@ -254,8 +254,8 @@ class WarmUp(Schedule):
         return self.then.init()
 
     @property
-    def watches(self) -> str | None:
-        return self.then.watches
+    def monitored_metric(self) -> str | None:
+        return self.then.monitored_metric
 
     def observe(self, state: dict[str, Any], logs: Mapping[str, Any]) -> None:
         self.then.observe(state, logs)

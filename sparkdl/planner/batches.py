@@ -7,11 +7,11 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from sparkdl.config import Config
-from sparkdl.planner.conditions import Conditions
-from sparkdl.planner.scaling import ScalingRow, rows_under
-from sparkdl.train import Task
+from sparkdl.planner.conditions import ClusterConditions
+from sparkdl.planner.scaling import ScalingRow, simulate_worker_counts
+from sparkdl.train import FitSpec
 
-__all__ = ["SLOWDOWN_TOLERANCE", "BatchRow", "batch_rows", "pick_fewest_workers"]
+__all__ = ["SLOWDOWN_TOLERANCE", "BatchRow", "pick_fewest_workers", "simulate_batch_sizes"]
 
 BATCH_MULTIPLES = (1, 2, 4, 8)
 SLOWDOWN_TOLERANCE = 1.1  # prefer fewer workers if they are at most this factor slower than the best
@@ -25,14 +25,14 @@ class BatchRow(NamedTuple):
     epoch_s: float
 
 
-def batch_rows(
-    conditions: Conditions, mode: str, config: Config, task: Task, workers: Sequence[int], samples: int
+def simulate_batch_sizes(
+    conditions: ClusterConditions, mode: str, config: Config, task: FitSpec, workers: Sequence[int], samples: int
 ) -> Iterator[BatchRow]:
     """Simulate the configured batch size, and multiples of it that leave at least two batches per epoch."""
     base = task.training.batch_size
     for size in (times * base for times in BATCH_MULTIPLES if times == 1 or 2 * times * base <= samples):
         larger = replace(task, training=replace(task.training, batch_size=size, steps_per_epoch=None))
-        row = pick_fewest_workers(list(rows_under(conditions, mode, config, larger, workers)))
+        row = pick_fewest_workers(list(simulate_worker_counts(conditions, mode, config, larger, workers)))
         yield BatchRow(size, row.workers, samples / row.samples_per_s)
 
 

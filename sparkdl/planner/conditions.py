@@ -6,14 +6,14 @@ from collections.abc import Callable
 from functools import cache
 from typing import NamedTuple
 
-from sparkdl.config import Config, LinksConfig, links_at
+from sparkdl.config import Config, LinksConfig, load_links
 from sparkdl.planner.local_step import StepTime, interpolate_step_times, measure_batch_sizes
-from sparkdl.train import Task
+from sparkdl.train import FitSpec
 
-__all__ = ["Conditions", "assume_conditions"]
+__all__ = ["ClusterConditions", "assume_conditions"]
 
 
-class Conditions(NamedTuple):
+class ClusterConditions(NamedTuple):
     """The cluster properties used for simulation. Fields from `slots` on are set only if measured.
 
     Attributes:
@@ -39,14 +39,14 @@ class Conditions(NamedTuple):
     memory_bytes: int | None = None
 
 
-def assume_conditions(config: Config, task: Task) -> Conditions:
+def assume_conditions(config: Config, task: FitSpec) -> ClusterConditions:
     """Build conditions from the [simulate] section, measuring compute time locally unless it is configured."""
     settings = config.simulate
     given = settings.compute_s
-    links = LinksConfig(settings.link) if settings.link_file is None else links_at(settings.link_file)
+    links = LinksConfig(settings.link) if settings.link_file is None else load_links(settings.link_file)
     measured = cache(lambda: interpolate_step_times(measure_batch_sizes(task)))
     steps = "configured compute time" if given else "compute time measured on this machine"
-    return Conditions(
+    return ClusterConditions(
         lambda rows: StepTime(given) if given else measured()(rows),
         links,
         settings.per_host,

@@ -7,13 +7,13 @@ from typing import NamedTuple
 
 from sparkdl.planner.scaling import ScalingRow
 
-__all__ = ["Limit", "find_bottlenecks"]
+__all__ = ["Bottleneck", "find_bottlenecks"]
 
 SLOWDOWN = 2.0  # an overhead is a bottleneck once it slows a step by this factor
 BATCH = "a larger training.batch_size"
 
 
-class Limit(NamedTuple):
+class Bottleneck(NamedTuple):
     """A scaling bottleneck.
 
     Attributes:
@@ -27,7 +27,7 @@ class Limit(NamedTuple):
     moved_by: str
 
 
-def find_bottlenecks(rows: Mapping[str, Sequence[ScalingRow]], shared: bool) -> list[Limit]:
+def find_bottlenecks(rows: Mapping[str, Sequence[ScalingRow]], shared: bool) -> list[Bottleneck]:
     """Find the scaling bottlenecks in each strategy's simulation results.
 
     `shared` means that the workers split a fixed global batch. Compute then also scales sublinearly, because small
@@ -37,19 +37,21 @@ def find_bottlenecks(rows: Mapping[str, Sequence[ScalingRow]], shared: bool) -> 
     if "allreduce" in rows:
         remedy = f"{BATCH}, a compressor, or model_averaging"
         bottlenecks.append(
-            Limit("exchange between workers", _find_onset(rows["allreduce"], _communication_slowdown), remedy)
+            Bottleneck("exchange between workers", _find_onset(rows["allreduce"], _communication_slowdown), remedy)
         )
     if "tree_aggregate" in rows:
         remedy = f"{BATCH}, or allreduce"
         bottlenecks.append(
-            Limit("driver, by tree_aggregate", _find_onset(rows["tree_aggregate"], _communication_slowdown), remedy)
+            Bottleneck(
+                "driver, by tree_aggregate", _find_onset(rows["tree_aggregate"], _communication_slowdown), remedy
+            )
         )
     each = next(iter(rows.values()))  # compute time is the same for all strategies
     if shared and each[0].workers == 1:
         alone_s = each[0].local_step_s
         onset = _find_onset(each, lambda row: row.workers * row.local_step_s / alone_s)
-        bottlenecks.append(Limit("small matrix products", onset, BATCH))
-    return [*bottlenecks, Limit("reading", None, "none needed: each worker reads from its local disk")]
+        bottlenecks.append(Bottleneck("small matrix products", onset, BATCH))
+    return [*bottlenecks, Bottleneck("reading", None, "none needed: each worker reads from its local disk")]
 
 
 def _find_onset(rows: Sequence[ScalingRow], factor: Callable[[ScalingRow], float]) -> int | None:

@@ -11,24 +11,24 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.data import Handle, Piece, ShardReader
+from sparkdl.data import Handle, ShardFile, ShardReader
 from sparkdl.data.shards.reader import Batch
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Ctx, Sequential
 from sparkdl.nn.gradients import Gradients, zero_untouched
 from sparkdl.nn.layout import Layout
 from sparkdl.resources import BASE_BYTES
-from sparkdl.train import Profile, Run, ShardWorker, StepVector, Task, apply_update
+from sparkdl.train import FitSpec, Profile, ShardWorker, StepVector, TrainState, apply_update
 from sparkdl.train.step import allocator as memory
 
 __all__ = [
     "StepTime",
+    "estimate_worker_bytes",
     "interpolate_step_times",
     "measure_batch_sizes",
     "measure_layers",
     "measure_step",
     "median_step",
-    "needed_bytes",
 ]
 
 MAX_STEP_S = 2.0  # stop increasing the batch size once a step takes this long
@@ -38,7 +38,7 @@ STEPS, MIN_TOTAL_S, MAX_TOTAL_S = 7, 0.2, 2.0  # steps to time, and the minimum 
 VECTORS = 2  # weights and gradients, in addition to the optimizer state
 
 
-def needed_bytes(task: Task, parameters: int) -> int:
+def estimate_worker_bytes(task: FitSpec, parameters: int) -> int:
     """Estimate a worker's memory for this many parameters, with gradients, optimizer state and overhead."""
     vectors = VECTORS + len(task.optimizer.init(np.zeros(1, np.float32)))
     return BASE_BYTES + vectors * parameters * np.dtype(task.training.dtype).itemsize
@@ -57,13 +57,13 @@ class StepTime(NamedTuple):
     update_s: float = 0.0
     layers: Mapping[str, float] = {}  # never mutated
 
-    def at_most(self, seconds: float) -> StepTime:
+    def capped_at(self, seconds: float) -> StepTime:
         """Return a copy with the gradient time, and the layer times in proportion, capped at `seconds`."""
         share = min(1.0, seconds / self.gradient_s) if self.gradient_s else 1.0
         return StepTime(share * self.gradient_s, self.update_s, {name: share * s for name, s in self.layers.items()})
 
 
-def measure_step(task: Task, rows: int) -> StepTime:
+def measure_step(task: FitSpec, rows: int) -> StepTime:
     """Measure the median time of a local step with `rows` samples, including batching and metrics.
 
     Raises:
@@ -75,7 +75,7 @@ def measure_step(task: Task, rows: int) -> StepTime:
     inert = replace(cast(Any, task.optimizer), lr=TINY_LR)  # random targets must not drive the weights to infinity
     task = replace(task, optimizer=inert, training=replace(training, on_nonfinite="skip"), info=info)
     layout, rng = task.model.layout, np.random.default_rng(0)
-    run = Run(task.model.init(rng, np.dtype(training.dtype)), schedule_state=task.schedule.init())
+    run = TrainState(task.model.init(rng, np.dtype(training.dtype)), schedule_state=task.schedule.init())
     run.opt_state = task.optimizer.init(run.params[: layout.num_trainable])
     sums, profile, laps = StepVector.empty(layout, run.params.dtype), Profile(), list[tuple[float, float]]()
     start, worker = time.perf_counter(), ShardWorker(task, _RandomRows(task, rng))
@@ -98,12 +98,12 @@ def measure_step(task: Task, rows: int) -> StepTime:
         ) from e
     finally:
         worker.close()
-        memory.release()
+        memory.release_freed_memory()
     gradient_s, update_s = (median(each) for each in zip(*laps[1:], strict=True))  # the first pass is a warm-up
     return StepTime(gradient_s, update_s, _split_by_layer(profile, gradient_s))
 
 
-def measure_layers(task: Task, rows: int) -> StepTime:
+def measure_layers(task: FitSpec, rows: int) -> StepTime:
     """Measure a local step one layer at a time, for a `Sequential` model that does not fit in memory."""
     model, rng, dtype = task.model, np.random.default_rng(0), np.dtype(task.training.dtype)
     ctx, seconds, update_s = Ctx(train=True, rng=rng), dict[str, float](), 0.0
@@ -128,7 +128,9 @@ def measure_layers(task: Task, rows: int) -> StepTime:
     return StepTime(sum(seconds.values()), update_s, seconds)
 
 
-def measure_batch_sizes(task: Task, measure: Callable[[Task, int], StepTime] = measure_step) -> dict[int, StepTime]:
+def measure_batch_sizes(
+    task: FitSpec, measure: Callable[[FitSpec, int], StepTime] = measure_step
+) -> dict[int, StepTime]:
     """Measure the local step time for batch sizes 1, 2, 4, ... up to the global batch size.
 
     Background load can slow a machine for seconds, so the sizes are measured in interleaved rounds and the median is
@@ -163,9 +165,9 @@ def interpolate_step_times(measured: Mapping[int, StepTime]) -> Callable[[int], 
     sizes = sorted(measured)
     times, largest = [measured[size] for size in sizes], sizes[-1]
     for i in range(1, len(sizes)):
-        times[i] = times[i].at_most(times[i - 1].gradient_s * sizes[i] / sizes[i - 1])
+        times[i] = times[i].capped_at(times[i - 1].gradient_s * sizes[i] / sizes[i - 1])
     for i in reversed(range(len(sizes) - 1)):
-        times[i] = times[i].at_most(times[i + 1].gradient_s)
+        times[i] = times[i].capped_at(times[i + 1].gradient_s)
 
     def at(rows: int) -> StepTime:
         def between(values: list[float]) -> float:
@@ -195,9 +197,9 @@ def _split_by_layer(profile: Profile, gradient_s: float) -> dict[str, float]:
 class _RandomRows(ShardReader):
     """A shard reader with random 0/1 features, which are also valid token and category ids."""
 
-    def __init__(self, task: Task, rng: np.random.Generator) -> None:
+    def __init__(self, task: FitSpec, rng: np.random.Generator) -> None:
         rows, model = task.info.train_rows, task.model
-        empty_piece = Piece("", 0, 0, 0)
+        empty_piece = ShardFile("", 0, 0, 0)
         super().__init__(Handle(0, empty_piece._replace(rows=rows), empty_piece, ""), task.info)
         self._x = rng.integers(0, 2, (rows, *model.in_shape)).astype(task.training.dtype)
         shape, classes = model.loss.predicted(model.out_shape), model.loss.target == "classes"

@@ -15,19 +15,19 @@ from sparkdl._text import format_table
 from sparkdl.config import Config, load
 from sparkdl.data import read_path
 from sparkdl.errors import ConfigError, InvalidValueError
-from sparkdl.planner.batches import SLOWDOWN_TOLERANCE, BatchRow, batch_rows, pick_fewest_workers
-from sparkdl.planner.conditions import Conditions, assume_conditions
-from sparkdl.planner.limits import Limit, find_bottlenecks
-from sparkdl.planner.local_step import needed_bytes
+from sparkdl.planner.batches import SLOWDOWN_TOLERANCE, BatchRow, pick_fewest_workers, simulate_batch_sizes
+from sparkdl.planner.conditions import ClusterConditions, assume_conditions
+from sparkdl.planner.limits import Bottleneck, find_bottlenecks
+from sparkdl.planner.local_step import estimate_worker_bytes
 from sparkdl.planner.plot import plot
-from sparkdl.planner.scaling import ScalingRow, rows_under
-from sparkdl.planner.spark import measured, session_of
-from sparkdl.planner.stages import MODE, StageRow, stage_rows
-from sparkdl.planner.task import planned_task
+from sparkdl.planner.scaling import ScalingRow, simulate_worker_counts
+from sparkdl.planner.spark import get_session, measure_cluster
+from sparkdl.planner.stages import MODE, StageRow, simulate_pipeline_splits
+from sparkdl.planner.task import build_planning_task
 from sparkdl.resources import BASE_BYTES
 from sparkdl.strategies import STRATEGIES, ModelParallel, Strategy
 from sparkdl.strategies.compatibility import check_compatibility
-from sparkdl.train import Task
+from sparkdl.train import FitSpec
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -58,8 +58,8 @@ class TrainingPlan:
 
     rows: Mapping[str, Sequence[ScalingRow]]
     samples: int
-    conditions: Conditions
-    limits: Sequence[Limit]
+    conditions: ClusterConditions
+    limits: Sequence[Bottleneck]
     mode: str
     workers: int
     stages: Mapping[int, int] = field(default_factory=dict)
@@ -209,20 +209,20 @@ def plan(
         'allreduce'
     """
     config = config if isinstance(config, Config) else load(config)
-    spark = session_of(data)
+    spark = get_session(data)
     if spark is not None:  # measurements replace the assumed values
         config = replace(config, simulate=replace(config.simulate, compute_s=0.0, rows=0))
-    task = planned_task(config, data)
-    conditions = assume_conditions(config, task) if spark is None else measured(spark, config, task)
+    task = build_planning_task(config, data)
+    conditions = assume_conditions(config, task) if spark is None else measure_cluster(spark, config, task)
     sizes = _worker_counts(task, workers, conditions.slots or 1)
     memory_bytes, rows = _memory_limit(conditions, config.strategy), dict[str, list[ScalingRow]]()
     strategies = _supported_strategies(config.strategy, task)
-    if needed_bytes(task, task.model.layout.size) <= memory_bytes:
+    if estimate_worker_bytes(task, task.model.layout.size) <= memory_bytes:
         for name, mode in strategies.items():
-            rows[name] = list(rows_under(conditions, name, replace(config, strategy=mode), task, sizes))
+            rows[name] = list(simulate_worker_counts(conditions, name, replace(config, strategy=mode), task, sizes))
     parts = list[StageRow]()
     if not rows or isinstance(config.strategy, ModelParallel):
-        parts = list(stage_rows(conditions, config, task, sizes))
+        parts = list(simulate_pipeline_splits(conditions, config, task, sizes))
     if parts:
         rows[MODE] = [part.row for part in parts]
     if all(row.workers > (conditions.slots or row.workers) for each in rows.values() for row in each):
@@ -234,11 +234,11 @@ def plan(
     if chosen != MODE and not config.simulate.compute_s:  # a fixed compute time cannot be scaled to larger batches
         recommended = replace(config, strategy=strategies[chosen])
         usable = [size for size in sizes if size <= (conditions.slots or size)]
-        batches = list(batch_rows(conditions, chosen, recommended, task, usable, samples))
+        batches = list(simulate_batch_sizes(conditions, chosen, recommended, task, usable, samples))
     return TrainingPlan(rows, samples, conditions, bottlenecks, chosen, best, stages, batches)
 
 
-def _memory_limit(conditions: Conditions, strategy: Strategy) -> float:
+def _memory_limit(conditions: ClusterConditions, strategy: Strategy) -> float:
     """Return the bytes that a worker process may use: the lower of its measured memory and `strategy.memory_gb`."""
     limit = math.inf if conditions.memory_bytes is None else conditions.memory_bytes
     if isinstance(strategy, ModelParallel) and strategy.memory_gb:  # which excludes the process's own overhead
@@ -246,9 +246,12 @@ def _memory_limit(conditions: Conditions, strategy: Strategy) -> float:
     return limit
 
 
-def _explain_memory_shortage(task: Task, memory_bytes: float, slots: int | None, parts: Sequence[StageRow]) -> str:
+def _explain_memory_shortage(task: FitSpec, memory_bytes: float, slots: int | None, parts: Sequence[StageRow]) -> str:
     """Build the error message for a model that no strategy can fit into the workers' memory."""
-    needed, available = needed_bytes(task, task.model.layout.size) - BASE_BYTES, max(0, memory_bytes - BASE_BYTES)
+    needed, available = (
+        estimate_worker_bytes(task, task.model.layout.size) - BASE_BYTES,
+        max(0, memory_bytes - BASE_BYTES),
+    )
     fix = "No pipeline split fits either. Give each task more memory, or raise strategy.memory_gb if it is set."
     if parts:
         fix = f'Use strategy.name = "model_parallel" on {parts[0].row.workers} workers; the cluster has {slots} slots.'
@@ -258,7 +261,7 @@ def _explain_memory_shortage(task: Task, memory_bytes: float, slots: int | None,
     )
 
 
-def _supported_strategies(configured: Strategy, task: Task) -> dict[str, Strategy]:
+def _supported_strategies(configured: Strategy, task: FitSpec) -> dict[str, Strategy]:
     """Return the data-parallel strategies that support the fit's options. The configured one keeps its settings."""
     strategies = {}
     for name in MODES:
@@ -269,7 +272,7 @@ def _supported_strategies(configured: Strategy, task: Task) -> dict[str, Strateg
     return strategies
 
 
-def _worker_counts(task: Task, requested: Sequence[int], slots: int) -> list[int]:
+def _worker_counts(task: FitSpec, requested: Sequence[int], slots: int) -> list[int]:
     """Return the worker counts to simulate: 1 plus the requested ones, or else powers of two and the slot count.
 
     Counts above the batch size or the number of virtual workers are dropped.
@@ -303,7 +306,7 @@ def _count_samples(config: Config, data: Any) -> int:
         return data_config.synthetic
     if isinstance(data, pa.Table):
         count = data.num_rows
-    elif session_of(data) is not None:
+    elif get_session(data) is not None:
         count = data.count()
     else:
         path = str(data_config.train if data is None else data)

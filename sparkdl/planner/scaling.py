@@ -12,21 +12,21 @@ import numpy as np
 from sparkdl._text import format_table
 from sparkdl.config import Config, SimulateConfig
 from sparkdl.errors import ConfigError
-from sparkdl.planner.conditions import Conditions, assume_conditions
+from sparkdl.planner.conditions import ClusterConditions, assume_conditions
 from sparkdl.planner.local_step import StepTime
-from sparkdl.planner.task import planned_task
+from sparkdl.planner.task import build_planning_task
 from sparkdl.simulate import (
     Cluster,
-    Passes,
+    ComputePerUpdate,
     SimulatedMode,
     SimulatedThroughDriver,
     SimulationReport,
     simulate,
 )
 from sparkdl.strategies import ModelParallel, Strategy
-from sparkdl.train import Task
+from sparkdl.train import FitSpec
 
-__all__ = ["ScalingRow", "rows_under", "scaling_rows", "table"]
+__all__ = ["ScalingRow", "format_scaling_table", "scaling_rows", "simulate_worker_counts"]
 
 SAMPLED_WORKERS = 256  # smaller clusters run more steps, to draw as many random times as this many workers
 log = logging.getLogger(__name__)
@@ -70,11 +70,11 @@ def scaling_rows(name: str, config: Config, workers: Sequence[int]) -> Iterable[
         ConfigError: If the configuration is invalid or no count is feasible.
         DataError: If the data cannot be read.
     """
-    task = planned_task(config)
+    task = build_planning_task(config)
     conditions, rows, errors = assume_conditions(config, task), list[ScalingRow](), dict[int, ConfigError]()
     for size in workers:
         try:
-            rows += rows_under(conditions, name, config, task, [size])
+            rows += simulate_worker_counts(conditions, name, config, task, [size])
         except ConfigError as e:
             errors[size] = e
     if errors and not rows:
@@ -84,8 +84,8 @@ def scaling_rows(name: str, config: Config, workers: Sequence[int]) -> Iterable[
     return rows
 
 
-def rows_under(
-    conditions: Conditions, name: str, config: Config, task: Task, workers: Sequence[int]
+def simulate_worker_counts(
+    conditions: ClusterConditions, name: str, config: Config, task: FitSpec, workers: Sequence[int]
 ) -> Iterator[ScalingRow]:
     """Yield a simulation result for each worker count. Workers beyond `virtual_workers` count as idle."""
     for size in workers:
@@ -94,7 +94,7 @@ def rows_under(
         yield row._replace(workers=size, efficiency=row.efficiency * busy / size)
 
 
-def table(rows: Sequence[ScalingRow]) -> str:
+def format_scaling_table(rows: Sequence[ScalingRow]) -> str:
     """Format simulation results as a text table with an efficiency bar."""
     heads = ("", "workers", "steps/s", "samples/s", "MB/step", "staleness", "waiting", "efficiency")
     named = len({row.name for row in rows}) > 1
@@ -116,7 +116,7 @@ def table(rows: Sequence[ScalingRow]) -> str:
     return format_table(cells, align="<" * named + ">" * (len(heads) - 1) + "<")
 
 
-def _simulate_row(conditions: Conditions, name: str, config: Config, task: Task, workers: int) -> ScalingRow:
+def _simulate_row(conditions: ClusterConditions, name: str, config: Config, task: FitSpec, workers: int) -> ScalingRow:
     settings, training = config.simulate, task.training
     batch = training.batch_size * training.accumulate
     share, mode = (
@@ -130,17 +130,19 @@ def _simulate_row(conditions: Conditions, name: str, config: Config, task: Task,
     if parallel is not None and parallel.stages == 1:
         parallel = None
     if parallel is not None:
-        mode = parallel.simulated_for(task, workers, share, {})
-    passes = Passes(share) if settings.compute_s else mode.passes(workers, share)
+        mode = parallel.build_simulation(task, workers, share, {})
+    passes = ComputePerUpdate(share) if settings.compute_s else mode.passes(workers, share)
     step = conditions.step(_rows_per_pass(passes.rows, training.accumulate))
     if parallel is not None:
-        mode = parallel.simulated_for(task, workers, share, step.layers)
+        mode = parallel.build_simulation(task, workers, share, step.layers)
     seconds = _compute_seconds(step, passes)
     report = _run_simulation(conditions, config, mode, task, workers, share, seconds)
     alone_rows, alone_s = share, seconds
     if not settings.compute_s:
         alone_rows = float(settings.rows or batch)
-        alone_s = _compute_seconds(conditions.step(_rows_per_pass(alone_rows, training.accumulate)), Passes(alone_rows))
+        alone_s = _compute_seconds(
+            conditions.step(_rows_per_pass(alone_rows, training.accumulate)), ComputePerUpdate(alone_rows)
+        )
     pauses_s = settings.compute.pause * settings.compute.pause_s
     through = report.throughput
     return ScalingRow(
@@ -157,11 +159,11 @@ def _simulate_row(conditions: Conditions, name: str, config: Config, task: Task,
     )
 
 
-def _compute_seconds(step: StepTime, passes: Passes) -> float:
+def _compute_seconds(step: StepTime, passes: ComputePerUpdate) -> float:
     return passes.number * step.gradient_s + passes.updated * step.update_s
 
 
-def _build_simulated_strategy(conditions: Conditions, strategy: Strategy, workers: int) -> SimulatedMode:
+def _build_simulated_strategy(conditions: ClusterConditions, strategy: Strategy, workers: int) -> SimulatedMode:
     try:
         mode = strategy.simulated(workers)
     except ValueError as e:
@@ -176,10 +178,10 @@ def _simulation_error(workers: int, error: ValueError) -> ConfigError:
 
 
 def _run_simulation(
-    conditions: Conditions,
+    conditions: ClusterConditions,
     config: Config,
     mode: SimulatedMode,
-    task: Task,
+    task: FitSpec,
     workers: int,
     share: float,
     seconds: float,

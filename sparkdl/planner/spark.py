@@ -10,7 +10,7 @@ from typing import Any
 from pyspark import SparkContext
 from pyspark.sql import DataFrame, SparkSession
 
-from sparkdl.backends.rendezvous import toward_driver
+from sparkdl.backends.rendezvous import route_to_driver
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.comm import TransportOptions
 from sparkdl.comm.cost import LinkCost
@@ -18,28 +18,36 @@ from sparkdl.config import Config, LinkConfig, LinksConfig
 from sparkdl.data.spark.session import is_connect
 from sparkdl.doctor.checks import task_memory
 from sparkdl.doctor.network import NetworkTrial
-from sparkdl.doctor.tasks import busy_slots, container_bytes, facts_of, run, settled_slots, task_cpus, trials_of
+from sparkdl.doctor.tasks import (
+    busy_slots,
+    container_bytes,
+    inspect_executors,
+    run,
+    run_network_probe,
+    task_cpus,
+    wait_for_slots,
+)
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.nn import Sequential
-from sparkdl.planner.conditions import Conditions
+from sparkdl.planner.conditions import ClusterConditions
 from sparkdl.planner.local_step import (
     StepTime,
+    estimate_worker_bytes,
     interpolate_step_times,
     measure_batch_sizes,
     measure_layers,
     measure_step,
     median_step,
-    needed_bytes,
 )
-from sparkdl.train import Task
+from sparkdl.train import FitSpec
 
-__all__ = ["measured", "session_of"]
+__all__ = ["get_session", "measure_cluster"]
 
 JOBS = 10  # empty jobs used to measure Spark's overhead
 DOCTOR = "Run `sparkdl doctor` on the cluster for a diagnosis"
 
 
-def measured(spark: SparkSession, config: Config, task: Task) -> Conditions:
+def measure_cluster(spark: SparkSession, config: Config, task: FitSpec) -> ClusterConditions:
     """Benchmark the cluster with one task per free slot. With one host, inter-host links come from [simulate].
 
     Raises:
@@ -47,25 +55,27 @@ def measured(spark: SparkSession, config: Config, task: Task) -> Conditions:
         ConfigError: If the model cannot be benchmarked, or one of its layers does not fit a task's memory.
     """
     context, backend = spark.sparkContext, SparkBackend(spark)
-    slots = settled_slots(backend, config.training.workers)
+    slots = wait_for_slots(backend, config.training.workers)
     tasks = (slots.tasks or 0) - busy_slots(context)
     if slots.dynamic:  # executors start with the first job
         tasks = max(tasks, 1)
     if tasks < 1:
         raise TrainingError(f"The cluster has no free task slot to run benchmarks in. {DOCTOR}.")
-    facts = facts_of(context, tasks)
+    facts = inspect_executors(context, tasks)
     memory = task_memory(facts, container_bytes(context))
     memory_bytes = None if memory is None else memory[0]
     steps = run(context, partial(_time_steps, _choose_timer(task, memory_bytes), task), tasks)
     network = getattr(config.strategy, "network", TransportOptions())
     trials = (
-        [] if slots.dynamic and tasks == 1 else trials_of(context, tasks, toward_driver(network, backend.driver_host))
+        []
+        if slots.dynamic and tasks == 1
+        else run_network_probe(context, tasks, route_to_driver(network, backend.driver_host))
     )
     if trials and trials[0].separated:
         raise TrainingError(f"{trials[0].separated}. {DOCTOR}.")
     hosts = len({fact.host for fact in facts})
     where = "1 host; links between hosts are assumed" if hosts == 1 else f"{hosts} hosts"
-    return Conditions(
+    return ClusterConditions(
         interpolate_step_times(
             {rows: median_step([each[rows] for each in steps]) for rows in set.intersection(*map(set, steps))}
         ),
@@ -80,14 +90,14 @@ def measured(spark: SparkSession, config: Config, task: Task) -> Conditions:
     )
 
 
-def _choose_timer(task: Task, memory_bytes: int | None) -> Callable[[Task, int], StepTime]:
+def _choose_timer(task: FitSpec, memory_bytes: int | None) -> Callable[[FitSpec, int], StepTime]:
     """Choose whole-model or per-layer timing by the available memory. Raise ConfigError if neither fits."""
     size, net = task.model.layout.size, task.model.net
-    if memory_bytes is None or needed_bytes(task, size) <= memory_bytes:
+    if memory_bytes is None or estimate_worker_bytes(task, size) <= memory_bytes:
         return measure_step
     children = list(net.children(task.model.in_shape)) if isinstance(net, Sequential) else []
     layers = [child.layer.cost(child.in_shape).parameters for child in children]
-    needed = needed_bytes(task, max(layers, default=size))
+    needed = estimate_worker_bytes(task, max(layers, default=size))
     if needed <= memory_bytes:
         return measure_layers
     subject = "The largest layer" if layers else "This network is not a Sequential, so it cannot be split. It"
@@ -99,7 +109,7 @@ def _choose_timer(task: Task, memory_bytes: int | None) -> Callable[[Task, int],
 
 
 def _time_steps(
-    measure: Callable[[Task, int], StepTime], task: Task, numbers: Iterable[int]
+    measure: Callable[[FitSpec, int], StepTime], task: FitSpec, numbers: Iterable[int]
 ) -> Iterator[dict[int, StepTime]]:
     """Measure the step time by batch size inside one Spark task."""
     list(numbers)  # Spark does not reuse a Python worker that leaves its input unread
@@ -135,7 +145,7 @@ def _noop(numbers: Iterable[int]) -> Iterator[int]:
     return iter(list(numbers))
 
 
-def session_of(data: Any) -> SparkSession | None:
+def get_session(data: Any) -> SparkSession | None:
     """Return a Spark DataFrame's session, or None for other data. Raise ConfigError for Spark Connect."""
     if not isinstance(data, DataFrame):
         return None

@@ -8,13 +8,13 @@ from typing import NamedTuple
 
 from sparkdl.config import Config
 from sparkdl.errors import ConfigError
-from sparkdl.planner.conditions import Conditions
-from sparkdl.planner.scaling import ScalingRow, rows_under
+from sparkdl.planner.conditions import ClusterConditions
+from sparkdl.planner.scaling import ScalingRow, simulate_worker_counts
 from sparkdl.resources import BASE_BYTES
 from sparkdl.strategies import ModelParallel
-from sparkdl.train import Task
+from sparkdl.train import FitSpec
 
-__all__ = ["MODE", "StageRow", "stage_rows"]
+__all__ = ["MODE", "StageRow", "simulate_pipeline_splits"]
 
 MODE = "model_parallel"
 
@@ -26,7 +26,9 @@ class StageRow(NamedTuple):
     stages: int
 
 
-def stage_rows(conditions: Conditions, config: Config, task: Task, workers: Sequence[int]) -> Iterator[StageRow]:
+def simulate_pipeline_splits(
+    conditions: ClusterConditions, config: Config, task: FitSpec, workers: Sequence[int]
+) -> Iterator[StageRow]:
     """Yield the fastest pipeline split for each worker count, skipping counts for which no split fits."""
     base = config.strategy if isinstance(config.strategy, ModelParallel) else ModelParallel()
     free = conditions.memory_bytes
@@ -41,7 +43,7 @@ def stage_rows(conditions: Conditions, config: Config, task: Task, workers: Sequ
             try:
                 if size % (stages * base.tensor) == 0 and size > 1:
                     strategy.check(task, size)
-                    (row,) = rows_under(conditions, MODE, replace(config, strategy=strategy), task, [size])
+                    (row,) = simulate_worker_counts(conditions, MODE, replace(config, strategy=strategy), task, [size])
                     candidates.append(StageRow(row, stages))
             except ConfigError:
                 continue  # too few layers, or too little memory

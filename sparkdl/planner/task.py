@@ -6,7 +6,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from sparkdl.api.sources import spooled
+from sparkdl.api.sources import materialize_shards
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.api.training.targets import resolve_targets
 from sparkdl.api.training.text import refine_spec
@@ -14,12 +14,12 @@ from sparkdl.config import Config
 from sparkdl.data import DataInfo, DataSpec, LabelMap, Preprocess
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.train import Task
+from sparkdl.train import FitSpec
 
-__all__ = ["planned_task"]
+__all__ = ["build_planning_task"]
 
 
-def planned_task(config: Config, data: Any = None) -> Task:
+def build_planning_task(config: Config, data: Any = None) -> FitSpec:
     """Build the single-worker fit specification for a configuration.
 
     `data`, by default `data.train`, is read only if `data.shape` and `data.classes` do not determine the model.
@@ -68,7 +68,9 @@ def _info_from_data(config: Config, spec: DataSpec, rows: Any, detect_text: bool
         )
     labels = None if config.data.classes is None else LabelMap(config.data.classes)
     try:
-        with spooled(rows, spec, labels=labels, workers=1, refine=partial(refine_spec, infer=detect_text)) as (
+        with materialize_shards(
+            rows, spec, labels=labels, workers=1, refine=partial(refine_spec, infer=detect_text)
+        ) as (
             _,
             shards,
         ):

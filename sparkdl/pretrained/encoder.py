@@ -28,7 +28,7 @@ from sparkdl.pretrained.tokenizer import Tokenizer
 from sparkdl.pretrained.weights import merge_adapters, to_transformers
 from sparkdl.storage.filesystems import open_files
 from sparkdl.storage.folders import publish_folder
-from sparkdl.storage.tensors import under
+from sparkdl.storage.tensors import select_prefix
 
 __all__ = ["CONFIG", "Encoder"]
 
@@ -227,9 +227,11 @@ class Encoder:
             check_format_version(record, FORMAT_VERSION, "The stored encoder")
             net: Any = nn.decode_layer(record["net"])
             processor = (Tokenizer if isinstance(net, TextEncoder) else ImageProcessor)(**record["processor"])
-            weights: dict[str, Any] = under("weights/", tensors)
-            weights |= {name: Int8Matrix.of(weights[name], scale) for name, scale in under("scales/", tensors).items()}
-            pooler = under("pooler/", tensors)
+            weights: dict[str, Any] = select_prefix("weights/", tensors)
+            weights |= {
+                name: Int8Matrix.of(weights[name], scale) for name, scale in select_prefix("scales/", tensors).items()
+            }
+            pooler = select_prefix("pooler/", tensors)
             return cls(record["name"], record["revision"], net, processor, record["configs"], weights, pooler)
         except (ValueError, KeyError, TypeError) as e:
             raise ModelFormatError(f"The stored encoder is damaged: {type(e).__name__}: {e}") from e

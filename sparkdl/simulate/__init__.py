@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sparkdl.simulate.base import Passes, SimulatedMode
+from sparkdl.simulate.base import ComputePerUpdate, SimulatedMode
 from sparkdl.simulate.cluster import ETHERNET, Cluster, Compute
 from sparkdl.simulate.collective import Collective
 from sparkdl.simulate.gossip import SimulatedAsyncGossip, SimulatedGossip
@@ -17,7 +17,7 @@ __all__ = [
     "Cluster",
     "Collective",
     "Compute",
-    "Passes",
+    "ComputePerUpdate",
     "SimulatedAllReduce",
     "SimulatedAsyncGossip",
     "SimulatedAveraging",

@@ -13,7 +13,7 @@ from sparkdl.comm.compress import Segment
 from sparkdl.fields import check_fields
 from sparkdl.simulate.cluster import Cluster, Compute
 
-__all__ = ["Passes", "SimulatedMode", "SimulatedOutcome", "SimulationInputs"]
+__all__ = ["ComputePerUpdate", "SimulatedMode", "SimulatedOutcome", "SimulationInputs"]
 
 
 class SimulationInputs(NamedTuple):
@@ -56,7 +56,7 @@ class SimulatedOutcome(NamedTuple):
     waiting_s: float
 
 
-class Passes(NamedTuple):
+class ComputePerUpdate(NamedTuple):
     """The compute that one worker performs per update.
 
     Attributes:
@@ -87,7 +87,7 @@ class SimulatedMode(ABC):
             The elapsed time, traffic and staleness.
         """
 
-    def passes(self, workers: int, rows: float) -> Passes:
+    def passes(self, workers: int, rows: float) -> ComputePerUpdate:
         """Describe one worker's compute per update.
 
         Args:
@@ -97,4 +97,4 @@ class SimulatedMode(ABC):
         Returns:
             The size and number of the worker's forward and backward passes.
         """
-        return Passes(rows)
+        return ComputePerUpdate(rows)

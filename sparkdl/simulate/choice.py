@@ -5,8 +5,8 @@ from __future__ import annotations
 from bisect import bisect_left
 from functools import lru_cache
 
-from sparkdl.comm.arena_allreduce import in_butterfly_order, is_short
-from sparkdl.comm.chooser import BUTTERFLIES, Choice, MeasuredLinks, build_choice_table
+from sparkdl.comm.arena_allreduce import is_small_vector, matches_recursive_doubling
+from sparkdl.comm.chooser import BUTTERFLIES, AlgorithmChoice, MeasuredLinks, build_choice_table
 from sparkdl.comm.topology import Hosts
 from sparkdl.simulate.cluster import Cluster
 
@@ -20,14 +20,14 @@ def resolve_algorithm(name: str, cluster: Cluster, nbytes: float) -> str:
     """Resolve "auto" or "fastest" to an allreduce algorithm for `nbytes`. Return other names unchanged."""
     if name not in AUTOMATIC_NAMES or cluster.workers == 1:
         return "ring" if name in AUTOMATIC_NAMES else name
-    if cluster.per_host >= cluster.workers and not is_short(cluster.workers, int(nbytes)):
+    if cluster.per_host >= cluster.workers and not is_small_vector(cluster.workers, int(nbytes)):
         return "shared"  # zero-copy shared memory always wins on one host
     table = _build_choices(name, cluster)
     return table[bisect_left([row.limit for row in table], nbytes)].algorithm
 
 
 @lru_cache(maxsize=64)
-def _build_choices(name: str, cluster: Cluster) -> tuple[Choice, ...]:
+def _build_choices(name: str, cluster: Cluster) -> tuple[AlgorithmChoice, ...]:
     hosts, within = Hosts.of(cluster.hosts), cluster.within or cluster.link
     links = MeasuredLinks(within if len(hosts.members) == 1 else cluster.link)
     if hosts.nested:
@@ -35,6 +35,6 @@ def _build_choices(name: str, cluster: Cluster) -> tuple[Choice, ...]:
     if cluster.per_host > 1:
         links = links._replace(arenas=hosts)
     if name == "auto":
-        ordered = BUTTERFLIES if in_butterfly_order(hosts) else BUTTERFLIES[:2]
+        ordered = BUTTERFLIES if matches_recursive_doubling(hosts) else BUTTERFLIES[:2]
         links = links._replace(names=frozenset(ordered))
     return build_choice_table(hosts, links, {})

@@ -12,7 +12,7 @@ import numpy as np
 
 from sparkdl._text import suggest
 from sparkdl._typing import Array
-from sparkdl.comm.arena_allreduce import is_short
+from sparkdl.comm.arena_allreduce import is_small_vector
 from sparkdl.comm.collectives import SEGMENT_BYTES
 from sparkdl.comm.cost import COSTS, best_segment, shared_cost
 from sparkdl.comm.schedules import ALLREDUCE, HierarchicalSchedule
@@ -21,7 +21,7 @@ from sparkdl.comm.topology import Hosts
 from sparkdl.errors import InvalidValueError
 from sparkdl.simulate.choice import AUTOMATIC_NAMES, resolve_algorithm
 from sparkdl.simulate.cluster import Cluster
-from sparkdl.simulate.lockstep import ROTATIONAL, LockstepRow, advance, lockstep_rows, rotated_rows
+from sparkdl.simulate.lockstep import ROTATIONAL, LockstepRow, advance, lockstep_rows, vectorize_symmetric_schedule
 from sparkdl.simulate.ports import finish_times
 
 __all__ = ["Collective", "CollectiveStep", "TimedSchedule", "TimedSharedMemory"]
@@ -101,7 +101,7 @@ class TimedSchedule:
     @cached_property
     def _rows(self) -> list[LockstepRow] | None:
         if self.rotational:
-            return rotated_rows(self.schedule, self.count, self.segment, self.itemsize, self.cluster)
+            return vectorize_symmetric_schedule(self.schedule, self.count, self.segment, self.itemsize, self.cluster)
         return (
             lockstep_rows(self._plans, self.itemsize, self.cluster)
             if self._messages <= MAX_SIMULATED_MESSAGES
@@ -114,7 +114,7 @@ class TimedSharedMemory:
 
     def __init__(self, cluster: Cluster, nbytes: float) -> None:
         self.hosts = Hosts.of(cluster.hosts)
-        within, short = cluster.within or cluster.link, is_short(cluster.workers, int(nbytes))
+        within, short = cluster.within or cluster.link, is_small_vector(cluster.workers, int(nbytes))
         self.duration = shared_cost(self.hosts, nbytes, within, cluster.link, short)
         count = len(self.hosts.members)
         self.sent_bytes = 2 * (count - 1) / count * nbytes / self.hosts.leaders

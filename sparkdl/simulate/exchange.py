@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from sparkdl.comm.compress import Compressor, Uncompressed
-from sparkdl.comm.schedules import RingAllgather, cuts
+from sparkdl.comm.schedules import RingAllgather, chunk_bounds
 from sparkdl.comm.schedules.base import Recv, ScheduleStep, Send
 from sparkdl.simulate.base import SimulatedOutcome, SimulationInputs
 from sparkdl.simulate.collective import Collective, CollectiveStep, TimedSchedule
@@ -20,7 +20,7 @@ SCALARS_BYTES = 16  # size of the scalars exchanged with a reduction, such as co
 
 def direct_reduce_scatter(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
     """Yield a rank's steps for a reduce-scatter that sends chunk r directly to rank r."""
-    bounds = cuts(count, size)
+    bounds = chunk_bounds(count, size)
     for shift in range(1, size):
         to, source = (rank + shift) % size, (rank - shift) % size
         send = Send(to, bounds[to], bounds[to + 1])

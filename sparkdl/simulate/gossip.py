@@ -16,7 +16,7 @@ from sparkdl.simulate.base import SimulatedMode, SimulatedOutcome, SimulationInp
 from sparkdl.simulate.collective import TimedSchedule
 from sparkdl.simulate.delivery import SimulatedMessage, deliver
 from sparkdl.simulate.exchange import SCALARS_BYTES, message_bytes
-from sparkdl.simulate.lockstep import advance, shift_row
+from sparkdl.simulate.lockstep import advance, build_shift_step
 from sparkdl.simulate.ports import Ports
 
 __all__ = ["SimulatedAsyncGossip", "SimulatedGossip"]
@@ -66,7 +66,7 @@ class SimulatedGossip(SimulatedMode):
         cluster, size = setting.cluster, setting.cluster.workers
         first = self.topology(round_, 0, size).targets
         if self.topology.rotational and size * len(first) > MAX_MESSAGES:
-            rows = [shift_row(shift, nbytes, cluster) for shift in first]
+            rows = [build_shift_step(shift, nbytes, cluster) for shift in first]
             return advance(rows, clocks), size * len(first)
         lengths = (nbytes,) if isinstance(self.compressor, Uncompressed) else (SCALARS_BYTES / 2, nbytes)
         sends = [
@@ -104,7 +104,7 @@ class SimulatedAsyncGossip(SimulatedMode):
             if (start := max(when, ports.ready(sender, receiver))) > when:  # the port has become busy
                 heapq.heappush(heap, (start, sender, receiver, step))
                 continue
-            ports.carry(sender, receiver, start, setting.nbytes, reduced=True)
+            ports.reserve_for_message(sender, receiver, start, setting.nbytes, reduced=True)
             now = ports.into[receiver]
             if self.pairs.active(sender):
                 heapq.heappush(heap, (now, receiver, sender, step))

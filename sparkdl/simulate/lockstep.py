@@ -16,7 +16,7 @@ from sparkdl.comm.schedules import ring_schedule, segmented_ring_schedule
 from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, materialize_steps
 from sparkdl.simulate.cluster import Cluster
 
-__all__ = ["ROTATIONAL", "LockstepRow", "advance", "lockstep_rows", "rotated_rows", "shift_row"]
+__all__ = ["ROTATIONAL", "LockstepRow", "advance", "build_shift_step", "lockstep_rows", "vectorize_symmetric_schedule"]
 
 ROTATIONAL: tuple[CollectiveSchedule, ...] = (ring_schedule, segmented_ring_schedule)
 """Schedules in which rank r acts like rank 0 with all peers shifted by r, given equal chunks."""
@@ -40,7 +40,7 @@ def advance(rows: Sequence[LockstepRow], starts: Array) -> Array:
     return free
 
 
-def rotated_rows(
+def vectorize_symmetric_schedule(
     schedule: CollectiveSchedule, count: int, segment: int, itemsize: float, cluster: Cluster
 ) -> list[LockstepRow]:
     """Vectorize a rotation-symmetric schedule from rank 0's steps. `count` must be a multiple of the ranks."""
@@ -57,7 +57,7 @@ def rotated_rows(
     return rows
 
 
-def shift_row(shift: int, nbytes: float, cluster: Cluster) -> LockstepRow:
+def build_shift_step(shift: int, nbytes: float, cluster: Cluster) -> LockstepRow:
     """Build the step in which each rank r sends `nbytes` to rank r + shift, which reduces them."""
     ranks = np.arange(cluster.workers)
     to, source = (ranks + shift) % cluster.workers, (ranks - shift) % cluster.workers

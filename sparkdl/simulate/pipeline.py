@@ -9,7 +9,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.fields import COUNT, NATURAL
-from sparkdl.simulate.base import Passes, SimulatedMode, SimulatedOutcome, SimulationInputs
+from sparkdl.simulate.base import ComputePerUpdate, SimulatedMode, SimulatedOutcome, SimulationInputs
 from sparkdl.simulate.buckets import BACKWARD_FRACTION, BucketedSum, tune_bucket_size
 from sparkdl.simulate.collective import Collective
 from sparkdl.simulate.exchange import SCALARS_BYTES
@@ -49,7 +49,7 @@ class SimulatedPipeline(SimulatedMode):
     loads: tuple[float, ...] = ()
     message_bytes: float = 0.0
 
-    def for_rows(self, workers: int, rows: float) -> SimulatedPipeline:
+    def for_batch_size(self, workers: int, rows: float) -> SimulatedPipeline:
         """Resolve the automatic microbatch count for a batch size.
 
         Args:
@@ -62,10 +62,10 @@ class SimulatedPipeline(SimulatedMode):
         fitting = int(rows * self._replica_shape(workers)[1] // MIN_MICROBATCH_ROWS)
         return replace(self, microbatches=self.microbatches or max(1, min(self._max_microbatches(workers), fitting)))
 
-    def passes(self, workers: int, rows: float) -> Passes:
+    def passes(self, workers: int, rows: float) -> ComputePerUpdate:
         """Describe a worker's compute per update: all of its replica's microbatches, through its model partition."""
-        parts, count = self._replica_shape(workers)[1], self.for_rows(workers, rows).microbatches
-        return Passes(rows * parts / count, count / parts, 1 / parts)
+        parts, count = self._replica_shape(workers)[1], self.for_batch_size(workers, rows).microbatches
+        return ComputePerUpdate(rows * parts / count, count / parts, 1 / parts)
 
     def _replica_shape(self, workers: int) -> tuple[int, int]:
         """Return the effective number of stages and the number of workers per replica."""

@@ -34,7 +34,7 @@ class Ports:
             start = max(start, self.host_out[self.hosts[a]], self.host_in[self.hosts[b]])
         return start
 
-    def carry(self, a: int, b: int, start: float, nbytes: float, reduced: bool) -> None:
+    def reserve_for_message(self, a: int, b: int, start: float, nbytes: float, reduced: bool) -> None:
         """Occupy the ports for a message from rank a to rank b that begins at time `start`."""
         alpha, beta, gamma = self.cluster.between(a, b)
         end = start + alpha + nbytes * beta
@@ -77,7 +77,7 @@ class _ScheduleSimulation:
             recv = self._next_recv(send.peer)
             assert recv is not None
             nbytes = (send.stop - send.start) * self.itemsize
-            self.ports.carry(sender, send.peer, start, nbytes, recv.how != "copy")
+            self.ports.reserve_for_message(sender, send.peer, start, nbytes, recv.how != "copy")
             self.offered[sender] = False
             self.sent[sender] += 1
             self.received[send.peer] += 1

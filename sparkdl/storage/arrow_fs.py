@@ -14,7 +14,7 @@ from sparkdl.storage.files import (
     PathExistsError,
     PathIsFolderError,
     PathNotFoundError,
-    aside,
+    make_temporary_path,
     warn_unsafe_locks,
 )
 
@@ -61,7 +61,7 @@ class ArrowFiles:
         if self._info(path).type == fs.FileType.Directory:
             raise PathIsFolderError(errno.EISDIR, "Cannot overwrite a folder with a file", path)
         self.mkdirs(posixpath.dirname(path))
-        temporary = aside(path)
+        temporary = make_temporary_path(path)
         try:
             with self._fs.open_output_stream(self._to_arrow_path(temporary)) as f:
                 f.write(data)

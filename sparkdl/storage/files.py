@@ -25,8 +25,8 @@ __all__ = [
     "PathIsFolderError",
     "PathNotFoundError",
     "StorageError",
-    "aside",
     "list_folder",
+    "make_temporary_path",
     "to_local_path",
     "warn_unsafe_locks",
 ]
@@ -150,7 +150,7 @@ class LocalFiles:
         target = to_local_path(path)
         folder = os.path.dirname(target) or "."
         os.makedirs(folder, exist_ok=True)
-        temporary = aside(target)
+        temporary = make_temporary_path(target)
         try:
             with _add_path_to_errors(target), open(temporary, "xb") as f:
                 f.write(data)
@@ -206,7 +206,7 @@ def warn_unsafe_locks(root: str, fix: str) -> None:
     )
 
 
-def aside(path: str) -> str:
+def make_temporary_path(path: str) -> str:
     """Return a unique hidden path in the same folder as `path`, for a temporary file."""
     folder, slash, name = path.rstrip("/").rpartition("/")
     return f"{folder}{slash}.{name}.{secrets.token_hex(4)}"

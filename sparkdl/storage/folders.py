@@ -14,7 +14,7 @@ from sparkdl.storage.files import Files, PathExistsError, list_folder
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.object_store import ObjectFiles
 
-__all__ = ["publish_folder", "published", "replaced_folder"]
+__all__ = ["find_published_folder", "publish_folder", "replace_folder"]
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ def publish_folder(
     with nullcontext() if alone else Lock(files, _hidden_sibling(path, "lock"), path, PATIENCE_S):
         if isinstance(files, ObjectFiles) and _write_if_new(files, path, contents):
             return
-        existing = published(files, path, contents)
+        existing = find_published_folder(files, path, contents)
         if not overwrite and (existing != path or files.exists(path)):
             raise PathExistsError(f"{path} exists. Choose another path, or enable overwrite.")
         if existing == path:
@@ -57,7 +57,7 @@ def publish_folder(
 
 
 @contextmanager
-def replaced_folder(files: Files, path: str) -> Iterator[str]:
+def replace_folder(files: Files, path: str) -> Iterator[str]:
     """Yield a temporary path that replaces `path` if the context exits without an error.
 
     Raises:
@@ -68,7 +68,7 @@ def replaced_folder(files: Files, path: str) -> Iterator[str]:
         yield staging
 
 
-def published(files: Files, path: str, names: Collection[str]) -> str:
+def find_published_folder(files: Files, path: str, names: Collection[str]) -> str:
     """Find the complete copy of a folder, which must contain the entries `names`.
 
     This is `path` itself, unless a writer crashed while replacing it. Then it is the backup of the old folder.

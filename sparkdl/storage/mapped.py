@@ -14,7 +14,7 @@ from numpy.typing import DTypeLike
 from sparkdl._typing import Array
 from sparkdl.resources import available_memory
 
-__all__ = ["mapped_zeros", "moved"]
+__all__ = ["mapped_zeros", "spill_to_file"]
 
 LARGE, SHARE = 1 << 28, 8  # arrays of at least LARGE bytes and over 1/SHARE of free memory are file-backed
 PIECE = 1 << 22  # elements copied at a time
@@ -34,7 +34,7 @@ def mapped_zeros(shape: Sequence[int], dtype: DTypeLike) -> Array:
     return np.frombuffer(memory, dtype).reshape(shape)
 
 
-def moved(array: Array) -> Array:
+def spill_to_file(array: Array) -> Array:
     """Return a file-backed copy of `array` if it is large relative to free memory, otherwise `array` itself."""
     if not _is_large(array.nbytes):
         return array

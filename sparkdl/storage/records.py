@@ -13,13 +13,13 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.storage.files import Files
 from sparkdl.storage.object_store import ObjectFiles
 
-__all__ = ["jsonable", "read_json", "read_sealed", "sealed", "write_json"]
+__all__ = ["encode_checksummed_json", "jsonable", "read_checksummed_json", "read_json", "write_json"]
 
 MOST_BYTES = 1 << 30  # parsing a larger JSON file could exhaust memory
 SEAL = re.compile(rb',?\s*"crc32": (\d+)\s*\}\s*\Z')
 
 
-def sealed(value: Mapping[str, Any], nan: bool = False) -> bytes:
+def encode_checksummed_json(value: Mapping[str, Any], nan: bool = False) -> bytes:
     """Serialize a mapping as indented JSON whose last entry is the CRC-32 of the preceding text.
 
     Raises:
@@ -29,7 +29,7 @@ def sealed(value: Mapping[str, Any], nan: bool = False) -> bytes:
     return body + b'%s\n "crc32": %d\n}' % (b"," if value else b"", zlib.crc32(body))
 
 
-def read_sealed(files: Files, path: str) -> dict[str, Any]:
+def read_checksummed_json(files: Files, path: str) -> dict[str, Any]:
     """Read a JSON object and verify its embedded checksum. Files without a checksum are accepted.
 
     Raises:

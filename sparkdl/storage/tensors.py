@@ -14,7 +14,7 @@ from safetensors.numpy import load, save
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 
-__all__ = ["check_seal", "pack", "read_metadata", "seal", "under", "unpack"]
+__all__ = ["compute_checksum", "pack", "read_metadata", "select_prefix", "unpack", "verify_checksum"]
 
 
 def pack(tensors: Mapping[str, Array], *, metadata: dict[str, str] | None = None) -> bytes:
@@ -38,18 +38,18 @@ def read_metadata(data: bytes) -> dict[str, str]:
     return dict(header.get("__metadata__") or {})
 
 
-def seal(data: bytes) -> dict[str, int]:
+def compute_checksum(data: bytes) -> dict[str, int]:
     """Return the size and CRC-32 checksum of `data`."""
     return {"size": len(data), "crc32": zlib.crc32(data)}
 
 
-def check_seal(data: bytes, expected: Mapping[str, Any], name: str = "weights") -> None:
+def verify_checksum(data: bytes, expected: Mapping[str, Any], name: str = "weights") -> None:
     """Raise ValueError if the size or checksum of `data` differs from `expected`."""
-    for what, value in seal(data).items():
+    for what, value in compute_checksum(data).items():
         if value != expected[what]:
             raise InvalidValueError(f"the {name} are damaged: their {what} is {value}, not {expected[what]}")
 
 
-def under(prefix: str, tensors: Mapping[str, Array]) -> dict[str, Array]:
+def select_prefix(prefix: str, tensors: Mapping[str, Array]) -> dict[str, Array]:
     """Select the arrays whose names start with `prefix`, and strip the prefix from their names."""
     return {name.removeprefix(prefix): t for name, t in tensors.items() if name.startswith(prefix)}

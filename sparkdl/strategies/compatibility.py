@@ -19,7 +19,7 @@ from sparkdl.nn import BatchNorm, Dropout, Layer, Sequential
 from sparkdl.optim import Optimizer
 from sparkdl.optim.rule import ElementwiseRule
 from sparkdl.strategies.base import Strategy
-from sparkdl.train import Task, Training
+from sparkdl.train import FitSpec, Training
 
 log = logging.getLogger(__name__)
 
@@ -157,7 +157,7 @@ CONFLICTS = (
         "ParameterServer",
         _flag("backup"),
         (
-            Option('a consistency other than "bsp"', lambda s: not s.strategy.whole_clocks),
+            Option('a consistency other than "bsp"', lambda s: not s.strategy.is_bulk_synchronous),
             _choice("update_on", "workers"),
         ),
         "backup workers drop the slowest gradients of a synchronous update on the servers",
@@ -257,7 +257,7 @@ def check_compatibility(
         )
 
 
-def check_fit(strategy: Strategy, task: Task) -> None:
+def check_fit(strategy: Strategy, task: FitSpec) -> None:
     """Run `check_compatibility` on a fully specified fit, whose network and optimizer may depend on the data."""
     distillation = task.teacher is not None
     check_compatibility(
@@ -265,7 +265,7 @@ def check_fit(strategy: Strategy, task: Task) -> None:
     )
 
 
-def warn_of_dense_updates(strategy: Strategy, task: Task) -> None:
+def warn_of_dense_updates(strategy: Strategy, task: FitSpec) -> None:
     """Warn if an option forces dense updates of embedding tables that plain allreduce would update sparsely."""
     if task.training.embedding_updates != "auto":
         return
@@ -295,7 +295,7 @@ def check_virtual_workers(strategy: Strategy, training: Training) -> None:
     check_compatibility(strategy, training)
 
 
-def placement_for(strategy: Strategy, training: Training) -> Callable[[int], Placement]:
+def build_placement(strategy: Strategy, training: Training) -> Callable[[int], Placement]:
     """Build the function that assigns data shards to ranks.
 
     The rows of a virtual worker stay in one shard, so there are never more shards than virtual workers.

@@ -17,12 +17,12 @@ from sparkdl.distributed.worker.work_queue import AsyncSteps
 from sparkdl.fields import NATURAL
 from sparkdl.strategies.model_parallel import ModelParallel
 from sparkdl.strategies.model_parallel.channels import StageChannels
-from sparkdl.strategies.model_parallel.division import Division
+from sparkdl.strategies.model_parallel.division import Partitioning
 from sparkdl.strategies.model_parallel.passes import StagePasses, UpdatePasses
 from sparkdl.strategies.parameter_server import ParameterServer
 from sparkdl.strategies.parameter_server.cell import ServerCell
 from sparkdl.strategies.parameter_server.weights import Damping
-from sparkdl.train import Part, Step, StepSums, StepVector
+from sparkdl.train import PartialResult, Step, StepSums, StepVector
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,7 +62,7 @@ class DistBelief(ModelParallel):
 class _ReplicaSteps(WorkerSteps):
     """One rank of a model replica, whose gradients go to the server cell of its partition."""
 
-    def connect(self, division: Division, servers: ParameterServer) -> None:
+    def connect(self, division: Partitioning, servers: ParameterServer) -> None:
         """Connect to the adjacent stages and to the parameter servers. Collective."""
         context, grid, rank = self.context, division.grid, self.context.comm.rank
         width = grid.pipeline * grid.tensor
@@ -107,7 +107,7 @@ class _ReplicaSteps(WorkerSteps):
             broadcast(self._tensor_group, params[span])
         return params
 
-    def _compute_gradient(self, params: Array, epoch: int, index: int, out: StepVector, working: None) -> Part:
+    def _compute_gradient(self, params: Array, epoch: int, index: int, out: StepVector, working: None) -> PartialResult:
         """Run the replica's pipeline on one minibatch and write this rank's gradient sums into `out`."""
         self._align_replicated(params)
         self._passes.data_s = 0.0
@@ -115,10 +115,10 @@ class _ReplicaSteps(WorkerSteps):
         update.run()
         totals = np.array([update.loss, update.weight, update.rows], np.float64)
         allreduce(self._replica, totals, algorithm="tree")
-        out.set_figures(*totals.tolist())
+        out.set_totals(*totals.tolist())
         for span in self._replicated:
             allreduce(self._tensor_group, out.sums[span], algorithm="tree")
-        return Part(out.values, update.metrics, self._passes.data_s, update.profile)
+        return PartialResult(out.values, update.metrics, self._passes.data_s, update.profile)
 
 
 class _BoundedSteps(_ReplicaSteps):
@@ -131,5 +131,5 @@ class _BoundedSteps(_ReplicaSteps):
 class _AsyncSteps(_ReplicaSteps, AsyncSteps):
     """Asynchronous steps, in which a work queue assigns minibatches to idle replicas."""
 
-    def update(self, epoch: int, index: int) -> tuple[Part, StepSums]:
+    def update(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
         return self._cell.update(epoch, index)

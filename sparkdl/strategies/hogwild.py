@@ -17,12 +17,12 @@ from sparkdl.comm import Transport, allgather, barrier
 from sparkdl.comm.transport.memory_sharing import shared_zeros
 from sparkdl.distributed.context import BY_RANK, WorkerContext, WorkerSteps
 from sparkdl.distributed.recovery import SurvivorStates
-from sparkdl.distributed.reduce.reduction import reducer_for
+from sparkdl.distributed.reduce.reduction import create_reducer
 from sparkdl.distributed.worker.work_queue import AsyncSteps
 from sparkdl.errors import ConfigError
 from sparkdl.simulate import SimulatedMode, SimulatedSharedMemory
 from sparkdl.strategies.peer import PeerStrategy
-from sparkdl.train import Part, Run, StepSums, StepVector, apply_update
+from sparkdl.train import PartialResult, StepSums, StepVector, TrainState, apply_update
 
 __all__ = ["Hogwild"]
 
@@ -44,10 +44,10 @@ class Hogwild(PeerStrategy):
         """Return the simulator's model of shared-memory training."""
         return SimulatedSharedMemory()
 
-    def recover(self, run: Run, survivors: SurvivorStates) -> bool:
+    def recover(self, run: TrainState, survivors: SurvivorStates) -> bool:
         """Restore `run` from the surviving workers, which still map the latest weights. Always returns True."""
         survivors.count(run)
-        run.params[...] = survivors.arrays[survivors.furthest]["params"]
+        run.params[...] = survivors.arrays[survivors.most_advanced_rank]["params"]
         for name in set(survivors.names()) - {"params"}:
             run.strategy_state[f"{BY_RANK}{name}"] = survivors.rows(name)
         return True
@@ -64,7 +64,7 @@ class _HogwildSteps(AsyncSteps):
         _check_one_host(context.comm)
         super().__init__(context)
         params, size = context.run.params, context.comm.size
-        self._reducer = reducer_for("auto", context)
+        self._reducer = create_reducer("auto", context)
         self._sums = StepVector.empty(context.task.model.layout, params.dtype)
         counts_offset = -(-params.nbytes // 64) * 64
         memory = shared_zeros(context.comm, counts_offset + 8 * size)
@@ -76,7 +76,7 @@ class _HogwildSteps(AsyncSteps):
         self._weights: Array = memory[: params.nbytes].view(params.dtype)
         self._counts: Array = memory[counts_offset:].view(np.int64)
         self._staleness: list[int] = []
-        context.restore_own(self.own_state())
+        context.restore_rank_state(self.per_rank_state())
         if context.comm.rank == 0:
             self._weights[...] = params
         barrier(context.comm)
@@ -84,7 +84,7 @@ class _HogwildSteps(AsyncSteps):
     def allreduce(self, vec: Array) -> None:
         self._reducer.allreduce(vec)
 
-    def update(self, epoch: int, index: int) -> tuple[Part, StepSums]:
+    def update(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
         context, weights, started = self.context, self._weights, time.perf_counter()
         updates_before = int(self._counts.sum())
         snapshot: Array = weights.copy()
@@ -109,11 +109,11 @@ class _HogwildSteps(AsyncSteps):
     def counts_own_skips(self) -> bool:
         return True
 
-    def own_state(self) -> Mapping[str, Array]:
+    def per_rank_state(self) -> Mapping[str, Array]:
         return {f"opt/{name}": slot for name, slot in self.context.run.opt_state.items()}
 
     def survivor_state(self) -> Mapping[str, Array]:
-        return {"params": self._weights.copy(), **self.own_state()}
+        return {"params": self._weights.copy(), **self.per_rank_state()}
 
     def figures(self) -> dict[str, Any]:
         size, rank = self.context.comm.size, self.context.comm.rank

@@ -16,11 +16,11 @@ from sparkdl.backends.base import Backend, GroupId, Shards, Slots
 from sparkdl.backends.errors import InsufficientSlotsError
 from sparkdl.comm import TransportOptions
 from sparkdl.comm.transport.auth import Identity
-from sparkdl.comm.transport.tls import with_certificate
+from sparkdl.comm.transport.tls import attach_certificate
 from sparkdl.data import Placement
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.driver.coordinator import Coordinator
-from sparkdl.distributed.driver.launch import Launch
+from sparkdl.distributed.driver.launch import LaunchMonitor
 from sparkdl.distributed.failure import Failure
 from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.distributed.state_parts import StateParts
@@ -30,7 +30,7 @@ from sparkdl.fields import NATURAL, check_fields
 from sparkdl.simulate import SimulatedMode
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.tree_aggregate import TreeAggregate
-from sparkdl.train import Loop, Run, Task
+from sparkdl.train import FitSpec, Loop, TrainState
 
 __all__ = ["PeerStrategy"]
 
@@ -81,18 +81,18 @@ class PeerStrategy(ABC):
     def simulated(self, workers: int) -> SimulatedMode:
         """Return the simulator's model of this strategy on `workers` workers."""
 
-    def check(self, task: Task, workers: int) -> None:  # noqa: B027  # an optional hook
+    def check(self, task: FitSpec, workers: int) -> None:  # noqa: B027  # an optional hook
         """Validate the fit before the first launch, raising ConfigError if this strategy cannot run it."""
 
-    def state_parts(self, task: Task, workers: int) -> StateParts | None:
+    def state_parts(self, task: FitSpec, workers: int) -> StateParts | None:
         """Return how the training state is partitioned over the workers, or None if each holds all of it."""
         return None
 
-    def recover(self, run: Run, survivors: SurvivorStates) -> bool:
+    def recover(self, run: TrainState, survivors: SurvivorStates) -> bool:
         """Update `run` in place from the workers that survived a failure, and return whether that was done."""
         return False
 
-    def workers_within(self, slots: int) -> int:
+    def max_workers_for_slots(self, slots: int) -> int:
         """Return the largest usable worker count for `slots` task slots, or 0 if there are too few."""
         return slots
 
@@ -131,9 +131,11 @@ class PeerStrategy(ABC):
         if slots.dynamic and not workers:
             # The default is only a guess at what the cluster will grant, so fewer workers are acceptable.
             counts = range(slots.default or slots.tasks or 1, (capacity or MAX_DEFAULT_WORKERS) + 1)
-            if default := next(filter(None, map(self.workers_within, counts)), 0):
+            if default := next(filter(None, map(self.max_workers_for_slots, counts)), 0):
                 return replace(self, min_workers=self.min_workers or 1), default
-        usable = self.workers_within(capacity or 0) or capacity or 0  # if this is too few, `placement` explains why
+        usable = (
+            self.max_workers_for_slots(capacity or 0) or capacity or 0
+        )  # if this is too few, `placement` explains why
         if capacity is None or (workers or 1) <= capacity:
             return self, workers or usable
         if self.on_insufficient_slots == "run" and usable:
@@ -161,7 +163,7 @@ class PeerStrategy(ABC):
         self.check(loop.task, wanted)
         if self.state_parts(loop.task, wanted) is not None:
             loop.run.move_to_disk()
-        with loop.watching(), ExitStack() as stack:
+        with loop.fit_context(), ExitStack() as stack:
             while not _is_finished(loop):
                 failure = self._launch(loop, shards, backend, restart, wanted)
                 if failure is None:
@@ -202,7 +204,7 @@ class PeerStrategy(ABC):
         # Every rank may have state of its own.
         limit = (size + 2) * sum(a.nbytes for a in arrays.values()) + size * OWN_VECTORS * run.params.nbytes
         identity = Identity.of(size, size + 1, group.job_id, attempt, group.secret)
-        network = with_certificate(self.network)
+        network = attach_certificate(self.network)
         driver_options = replace(network, interface=None, cidr=None, route_to=backend.driver_host)
         with ExitStack() as stack:
             parts = self.state_parts(loop.task, size)
@@ -226,13 +228,13 @@ class PeerStrategy(ABC):
             def more_can_run() -> bool:
                 return self._count_possible_workers(backend, size, wanted) > size
 
-            return Launch(loop, coordinator, peers, self.network, parts, more_can_run).follow()
+            return LaunchMonitor(loop, coordinator, peers, self.network, parts, more_can_run).follow()
 
     def _roll_back(self, loop: Loop, failure: Failure, workers: int, restart: int) -> None:
         """Set the training state to resume from, and log the restart."""
         survivors = SurvivorStates.of(failure.survivors, loop.run, workers, loop.task.steps_per_epoch)
         recovered = survivors is not None and self.recover(loop.run, survivors)
-        loop.run.note_changed(None)  # survivors may have changed any row
+        loop.run.mark_rows_changed(None)  # survivors may have changed any row
         log.warning(
             "%s; resuming from %sepoch %d, step %d (restart %d of %d)",
             failure.error,
@@ -244,25 +246,25 @@ class PeerStrategy(ABC):
         )
 
     def _recover_shards(
-        self, failure: Failure, shards: Shards, backend: Backend, stack: ExitStack, task: Task
+        self, failure: Failure, shards: Shards, backend: Backend, stack: ExitStack, task: FitSpec
     ) -> Shards:
         """Return the shards for the next launch: the same ones repaired, or fewer if slots were lost."""
         wanted = len(shards.handles)
         slots = _wait_for_slots(backend, wanted)
         if slots < wanted:
-            workers = self.workers_within(slots)
+            workers = self.max_workers_for_slots(slots)
             if not self.min_workers or not workers or workers < self.min_workers:
                 raise failure.error
             return self._reshard(task, shards, backend, stack, workers)
-        backend.heal(shards, failure.missing)
+        backend.rebuild_shards(shards, failure.missing)
         return shards
 
     def _count_possible_workers(self, backend: Backend, size: int, wanted: int) -> int:
         """Return the number of workers that could run now, between the current `size` and `wanted`."""
-        slots = None if size == wanted else backend.slots_meanwhile()
-        return size if slots is None else max(size, self.workers_within(min(slots, wanted)))
+        slots = None if size == wanted else backend.poll_slot_count()
+        return size if slots is None else max(size, self.max_workers_for_slots(min(slots, wanted)))
 
-    def _reshard(self, task: Task, shards: Shards, backend: Backend, stack: ExitStack, workers: int) -> Shards:
+    def _reshard(self, task: FitSpec, shards: Shards, backend: Backend, stack: ExitStack, workers: int) -> Shards:
         """Reshard the data for `workers` workers. The new shards are deleted when `stack` closes."""
         if workers == len(shards.handles):
             return shards
@@ -274,7 +276,7 @@ class PeerStrategy(ABC):
 
     def _shrink_or_fall_back(self, error: InsufficientSlotsError) -> int:
         """Return the worker count to use after a partial start, or 0 for tree aggregation. Raise if neither applies."""
-        workers = self.workers_within(error.started or 0)
+        workers = self.max_workers_for_slots(error.started or 0)
         if (self.min_workers or self.on_insufficient_slots == "run") and workers >= max(1, self.min_workers):
             return workers
         if self.on_insufficient_slots != "tree_aggregate" or error.started == 0:
@@ -305,7 +307,7 @@ class PeerStrategy(ABC):
 
     def _continue_with_fallback(self, loop: Loop, shards: Shards, backend: Backend) -> None:
         loop.task = replace(loop.task, info=shards.info)  # the number of shards may have changed
-        self.create_fallback().go_on(loop, shards, backend)
+        self.create_fallback().continue_training(loop, shards, backend)
 
 
 def _is_finished(loop: Loop) -> bool:

@@ -16,15 +16,15 @@ from statistics import median
 
 from sparkdl import simulate
 from sparkdl._typing import Array
-from sparkdl.backends.base import Backend, Pace, Remote, Shards, Slots
+from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards, Slots
 from sparkdl.data import Handle, Placement
 from sparkdl.errors import ConfigError
 from sparkdl.fields import POSITIVE, Interval, check_fields
-from sparkdl.strategies.allreduce.deterministic_steps import roots_of_ranks
-from sparkdl.train import Loop, Part, Step, Steps, StepVector, Task, WorkingSet, apply_update, open_worker
-from sparkdl.train.deterministic.virtual_workers import who_computes
+from sparkdl.strategies.allreduce.deterministic_steps import list_subtrees_by_rank
+from sparkdl.train import FitSpec, Loop, PartialResult, Step, Steps, StepVector, WorkingSet, apply_update, open_worker
+from sparkdl.train.deterministic.virtual_workers import wrap_virtual_workers
 
-__all__ = ["FixedCost", "TreeAggregate", "evaluate_shard", "tree_depth"]
+__all__ = ["JobOverheadMonitor", "TreeAggregate", "evaluate_shard", "tree_depth"]
 
 log = logging.getLogger(__name__)
 
@@ -70,22 +70,22 @@ class TreeAggregate:
 
     def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
         """Train with one backend job per step and per validation pass. See `Strategy.train`."""
-        with loop.watching():
-            self.go_on(loop, shards, backend)
+        with loop.fit_context():
+            self.continue_training(loop, shards, backend)
 
-    def go_on(self, loop: Loop, shards: Shards, backend: Backend) -> None:
+    def continue_training(self, loop: Loop, shards: Shards, backend: Backend) -> None:
         """Run the remaining epochs of a fit that another strategy started, without restarting callbacks."""
         task, run = loop.task, loop.run
         parts, nbytes = len(shards.handles), StepVector.length(task.model.layout) * run.params.itemsize
         if task.training.virtual_workers is not None:
-            nbytes *= max(map(len, roots_of_ranks(task.training.virtual_workers, parts)))
+            nbytes *= max(map(len, list_subtrees_by_rank(task.training.virtual_workers, parts)))
         depth = self.depth or tree_depth(parts, nbytes, backend.max_result_bytes)
         with backend.share(task) as shared:
-            paces = Pace(self.timeout_s), Pace(self.timeout_s)
+            paces = AdaptiveTimeout(self.timeout_s), AdaptiveTimeout(self.timeout_s)
             loop.train(_TreeSteps(loop, shards, backend, shared, depth, *paces))
 
 
-class FixedCost:
+class JobOverheadMonitor:
     """Warns once if Spark's per-job overhead dominates the step time."""
 
     def __init__(self) -> None:
@@ -114,11 +114,11 @@ class _TreeSteps(Steps):
     loop: Loop
     shards: Shards
     backend: Backend
-    task: Remote[Task]
+    task: BroadcastRef[FitSpec]
     depth: int
-    pace: Pace
-    evaluation_pace: Pace
-    fixed_cost: FixedCost = field(default_factory=FixedCost)
+    pace: AdaptiveTimeout
+    evaluation_pace: AdaptiveTimeout
+    fixed_cost: JobOverheadMonitor = field(default_factory=JobOverheadMonitor)
 
     def step(self, epoch: int, index: int) -> Step:
         loop, started = self.loop, time.perf_counter()
@@ -126,9 +126,9 @@ class _TreeSteps(Steps):
             with loop.span("broadcast"):
                 params = stack.enter_context(self.backend.share(loop.run.params))
             fn = functools.partial(_compute_gradient, self.task, params, epoch, index)
-            plus = Part.plus if loop.task.tables is None else functools.partial(_add_sparse, self.task)
+            plus = PartialResult.plus if loop.task.tables is None else functools.partial(_add_sparse, self.task)
             part = self.backend.tree_aggregate(self.shards, fn, plus, self.depth, self.pace).total()
-        loop.run.note_job(part.usage, time.perf_counter() - started, kernels=part.kernels)
+        loop.run.record_job_usage(part.usage, time.perf_counter() - started, kernels=part.kernels)
         with loop.span("update"):
             working = _working_set(loop.task, part)
             if working is None:
@@ -141,7 +141,7 @@ class _TreeSteps(Steps):
     def evaluate(self, params: Array) -> Array:
         with self.backend.share(params) as weights:
             fn = functools.partial(evaluate_shard, self.task, weights)
-            part = self.backend.tree_aggregate(self.shards, fn, Part.plus, self.depth, self.evaluation_pace)
+            part = self.backend.tree_aggregate(self.shards, fn, PartialResult.plus, self.depth, self.evaluation_pace)
             return part.total().metrics
 
 
@@ -165,12 +165,14 @@ def tree_depth(parts: int, nbytes: int, limit: int | None) -> int:
     return min(fitting, key=lambda d: d * fan_in[d] * nbytes / DRIVER_BYTES_PER_S + (d - 1) * STAGE_S)
 
 
-def _compute_gradient(task: Remote[Task], params: Remote[Array], epoch: int, step: int, handle: Handle) -> Part:
+def _compute_gradient(
+    task: BroadcastRef[FitSpec], params: BroadcastRef[Array], epoch: int, step: int, handle: Handle
+) -> PartialResult:
     worker = open_worker(task.value, handle)
-    return Part.measured(handle.part, lambda: who_computes(worker).sums(params.value, epoch, step))
+    return PartialResult.measured(handle.part, lambda: wrap_virtual_workers(worker).sums(params.value, epoch, step))
 
 
-def _add_sparse(task: Remote[Task], a: Part, b: Part) -> Part:
+def _add_sparse(task: BroadcastRef[FitSpec], a: PartialResult, b: PartialResult) -> PartialResult:
     """Add two sparse partial results over the union of their embedding rows."""
     working = _working_set(task.value, a)
     assert working is not None
@@ -178,13 +180,13 @@ def _add_sparse(task: Remote[Task], a: Part, b: Part) -> Part:
     return working.joined([b.rows]).sum(a, b)
 
 
-def _working_set(task: Task, part: Part) -> WorkingSet | None:
+def _working_set(task: FitSpec, part: PartialResult) -> WorkingSet | None:
     if task.tables is None or part.rows is None:
         return None
     return WorkingSet(task.model, task.tables, part.rows)
 
 
-def evaluate_shard(task: Remote[Task], params: Remote[Array], handle: Handle) -> Part:
+def evaluate_shard(task: BroadcastRef[FitSpec], params: BroadcastRef[Array], handle: Handle) -> PartialResult:
     """Compute the metric sums over the validation rows of one shard."""
     worker = open_worker(task.value, handle)
-    return who_computes(worker).evaluate(params.value)
+    return wrap_virtual_workers(worker).evaluate(params.value)

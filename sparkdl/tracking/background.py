@@ -11,14 +11,14 @@ from typing import TypeVar
 
 from sparkdl.credentials import redact_text
 
-__all__ = ["Background"]
+__all__ = ["BackgroundQueue"]
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
 
-class Background:
+class BackgroundQueue:
     """Runs functions in submission order on a daemon thread. `name` identifies the tracker in log messages."""
 
     def __init__(self, name: str) -> None:

@@ -14,12 +14,12 @@ from typing import Any
 from sparkdl.api import TrainedModel
 from sparkdl.credentials import redact, redact_text
 from sparkdl.errors import InvalidValueError
-from sparkdl.tracking.background import Background
+from sparkdl.tracking.background import BackgroundQueue
 from sparkdl.tracking.mlflow_model import build_connection_error, create_client, ensure_experiment, upload_model
 from sparkdl.tracking.trackers import Tracker
 from sparkdl.train import INTERRUPTED
 from sparkdl.train.callbacks.base import Logs
-from sparkdl.train.state import Run
+from sparkdl.train.state import TrainState
 
 __all__ = ["MlflowRun"]
 
@@ -58,35 +58,35 @@ class MlflowRun(Tracker):
 
     def __post_init__(self) -> None:
         self._client: Any = None
-        self._background: Background | None = None
+        self._background: BackgroundQueue | None = None
         self._pending: list[Any] = []  # unsent metrics; only the background thread uses this during a fit
         self._last_logged = 0.0
 
-    def begin(self, run: Run) -> None:
+    def begin(self, run: TrainState) -> None:
         """Connect to MLflow and start a run. Raise ConfigError if MLflow is missing or unreachable."""
         self._client, self.run_id, self._pending = create_client(self.uri, "tracking.mlflow", self.register), None, []
         self._last_logged = time.monotonic()
         if not run.step:
             self._start(run)
 
-    def resumed(self, run: Run) -> None:
+    def resumed(self, run: TrainState) -> None:
         """Continue the checkpoint's MLflow run, or start a new one if it was deleted."""
         self._start(run)
 
-    def step_end(self, run: Run, logs: Logs) -> None:
+    def step_end(self, run: TrainState, logs: Logs) -> None:
         """Log the step's metrics, at most once per `interval_s`."""
         if time.monotonic() - self._last_logged >= self.interval_s:
             self._queue_metrics({f"update_{name}": value for name, value in logs.items()}, run.step)
 
-    def epoch_end(self, run: Run, logs: Logs) -> None:
+    def epoch_end(self, run: TrainState, logs: Logs) -> None:
         """Log the epoch's numeric metrics, with the epoch number as the MLflow step."""
         self._queue_metrics({name: value for name, value in logs.items() if name != "epoch"}, run.epoch)
 
-    def end(self, run: Run) -> None:
+    def end(self, run: TrainState) -> None:
         """End the MLflow run and tag it with the stop reason."""
         self._close("KILLED" if run.stop_reason == INTERRUPTED else "FINISHED", "stop_reason", run.stop_reason)
 
-    def failed(self, run: Run, error: BaseException) -> None:
+    def failed(self, run: TrainState, error: BaseException) -> None:
         """Mark the MLflow run as failed and tag it with the error."""
         self._close("FAILED", "error", f"{type(error).__name__}: {error}")
 
@@ -139,9 +139,9 @@ class MlflowRun(Tracker):
             raise InvalidValueError("This tracker has no MLflow run yet. Pass it to fit(callbacks=[...]) first.")
         return self.run_id
 
-    def _start(self, run: Run) -> None:
+    def _start(self, run: TrainState) -> None:
         """Start the background thread and open a run, with a timeout because MLflow retries for many minutes."""
-        self._background = Background("MLflow")
+        self._background = BackgroundQueue("MLflow")
         try:
             self.run_id = self._background.ask(partial(self._open_run, run.settings, self.run_id), START_TIMEOUT_S)
         except Exception as e:

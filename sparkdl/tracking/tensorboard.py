@@ -15,7 +15,7 @@ from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError
 from sparkdl.tracking.trackers import Tracker
 from sparkdl.train.callbacks.base import Logs
-from sparkdl.train.state import Run
+from sparkdl.train.state import TrainState
 
 __all__ = ["TensorBoard"]
 
@@ -43,7 +43,7 @@ class TensorBoard(Tracker):
         self._writer: Any = None
         self._last_written = 0.0
 
-    def begin(self, run: Run) -> None:
+    def begin(self, run: TrainState) -> None:
         """Create the log directory. Raise ConfigError if that fails or tensorboardX is not installed."""
         try:
             import tensorboardX  # noqa: F401
@@ -57,23 +57,23 @@ class TensorBoard(Tracker):
             raise ConfigError(f"TensorBoard's folder cannot be written: {e}") from e
         self.path, self._writer, self._last_written = None, None, 0.0
 
-    def step_end(self, run: Run, logs: Logs) -> None:
+    def step_end(self, run: TrainState, logs: Logs) -> None:
         """Write the step's metrics, at most once per `interval_s`."""
         if time.monotonic() - self._last_written >= self.interval_s:
             self._write({f"update/{name}": value for name, value in logs.items()}, run)
 
-    def epoch_end(self, run: Run, logs: Logs) -> None:
+    def epoch_end(self, run: TrainState, logs: Logs) -> None:
         """Write the epoch's numeric metrics."""
         metrics = {name: value for name, value in logs.items() if name not in ("epoch", "step")}
         self._write({_format_tag(name, metrics): value for name, value in metrics.items()}, run)
         self._writer.flush()
 
-    def end(self, run: Run) -> None:
+    def end(self, run: TrainState) -> None:
         """Close the event file."""
         if self._writer is not None:
             self._writer.close()
 
-    def failed(self, run: Run, error: BaseException) -> None:
+    def failed(self, run: TrainState, error: BaseException) -> None:
         """Close the event file after a failed fit."""
         self.end(run)
 
@@ -93,7 +93,7 @@ class TensorBoard(Tracker):
             with self._open(0) as writer:
                 writer.add_text("figures", f"| | |\n|---|---|\n{rows}")
 
-    def _write(self, metrics: Mapping[str, Any], run: Run) -> None:
+    def _write(self, metrics: Mapping[str, Any], run: TrainState) -> None:
         if self._writer is None:
             if self.path is None:
                 self.path = _create_run_folder(self.folder)

@@ -5,16 +5,16 @@ from sparkdl.train.callbacks.base import BestModel, Callback, EarlyStopping, His
 from sparkdl.train.callbacks.progress import Progress
 from sparkdl.train.checkpoint.warm_start import load_weights
 from sparkdl.train.checkpoint.writer import Checkpoints
-from sparkdl.train.config import Task, Training
+from sparkdl.train.config import FitSpec, Training
 from sparkdl.train.history import History
-from sparkdl.train.interrupt import INTERRUPTED, OnInterrupt, pass_on
+from sparkdl.train.interrupt import INTERRUPTED, OnInterrupt, propagate_signal
 from sparkdl.train.loop import Loop
 from sparkdl.train.metrics import METRICS, Metric, MetricSet, default_metrics
 from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.sparse.working_set import WorkingSet
-from sparkdl.train.state import Run
+from sparkdl.train.state import TrainState
 from sparkdl.train.step.gradient import ShardWorker, open_worker
-from sparkdl.train.step.partial_result import Part
+from sparkdl.train.step.partial_result import PartialResult
 from sparkdl.train.step.vector import StepVector
 from sparkdl.train.steps import Step, Steps
 from sparkdl.train.update import StepSums, apply_update
@@ -27,6 +27,7 @@ __all__ = [
     "Checkpoints",
     "EarlyStopping",
     "Files",
+    "FitSpec",
     "History",
     "HistoryFile",
     "LocalFiles",
@@ -34,23 +35,22 @@ __all__ = [
     "Metric",
     "MetricSet",
     "OnInterrupt",
-    "Part",
+    "PartialResult",
     "Profile",
     "Progress",
-    "Run",
     "ShardWorker",
     "Step",
     "StepSums",
     "StepVector",
     "Steps",
     "StopAtValue",
-    "Task",
     "TimeBudget",
+    "TrainState",
     "Training",
     "WorkingSet",
     "apply_update",
     "default_metrics",
     "load_weights",
     "open_worker",
-    "pass_on",
+    "propagate_signal",
 ]

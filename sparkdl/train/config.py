@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Literal
 
-from sparkdl.data import Augmentation, DataInfo, Plan
+from sparkdl.data import Augmentation, BatchPlan, DataInfo
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import COUNT, POSITIVE, DefaultInt, Interval, check_fields
 from sparkdl.inputs import Inputs
@@ -16,10 +16,10 @@ from sparkdl.nn import Model
 from sparkdl.optim import Clip, ConstantRate, Optimizer, Schedule
 from sparkdl.optim.rule import ElementwiseRule
 from sparkdl.train.metrics import MetricSet
-from sparkdl.train.sparse.embedding_tables import LargeTables
+from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 from sparkdl.train.step.distillation import Teacher
 
-__all__ = ["Task", "Training", "parse_listen_address"]
+__all__ = ["FitSpec", "Training", "parse_listen_address"]
 
 LOOPBACK, MAX_PORT = "127.0.0.1", 65535
 
@@ -92,7 +92,7 @@ class Training:
 
 
 @dataclass(frozen=True)
-class Task:
+class FitSpec:
     """Immutable description of a fit: everything that a worker needs except the data and the weights.
 
     Args:
@@ -139,7 +139,7 @@ class Task:
             )
 
     @cached_property
-    def tables(self) -> LargeTables | None:
+    def tables(self) -> SparseEmbeddings | None:
         """The embedding tables that are updated sparsely, or None if all updates are dense."""
         t = self.training
         if (
@@ -148,7 +148,7 @@ class Task:
             or not isinstance(self.optimizer, ElementwiseRule)
         ):
             return None
-        return LargeTables.of(self.model, t.batch_size * t.accumulate)
+        return SparseEmbeddings.of(self.model, t.batch_size * t.accumulate)
 
     @property
     def _num_minibatches(self) -> int:
@@ -156,20 +156,20 @@ class Task:
         return -(-self.info.train_rows // self.training.batch_size)
 
     @property
-    def plan(self) -> Plan:
+    def plan(self) -> BatchPlan:
         """The assignment of rows to minibatches, which is identical on every worker."""
         t = self.training
         minibatches = (
             None if t.steps_per_epoch is None else min(t.steps_per_epoch * t.accumulate, self._num_minibatches)
         )
-        return Plan(self.info.train_rows, t.batch_size, t.seed, minibatches)
+        return BatchPlan(self.info.train_rows, t.batch_size, t.seed, minibatches)
 
     @property
     def steps_per_epoch(self) -> int:
         """Updates per epoch; the last one of an epoch may sum fewer minibatches."""
         return -(-self.plan.steps // self.training.accumulate)
 
-    def rows_of(self, index: int) -> int:
+    def rows_in_update(self, index: int) -> int:
         """Return the number of rows in update `index` of an epoch, summed over all workers."""
         plan, k = self.plan, self.training.accumulate
         ends = (min(i * k, plan.steps) * plan.batch_size for i in (index, index + 1))

@@ -17,7 +17,7 @@ from typing import Any, Literal, Protocol
 
 from sparkdl.errors import Interrupted
 
-__all__ = ["INTERRUPTED", "OnInterrupt", "Stoppable", "pass_on", "stop_on_interrupt"]
+__all__ = ["INTERRUPTED", "OnInterrupt", "Stoppable", "propagate_signal", "stop_on_interrupt"]
 
 log = logging.getLogger(__name__)
 
@@ -59,7 +59,7 @@ def stop_on_interrupt(run: Stoppable) -> Iterator[None]:
             signal.signal(number, handler)
 
 
-def pass_on(number: int | None, what: str, result: Any) -> None:
+def propagate_signal(number: int | None, what: str, result: Any) -> None:
     """Propagate a signal that was deferred for a graceful stop.
 
     SIGTERM is sent to the process again, which terminates it or runs the application's handler.

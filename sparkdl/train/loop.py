@@ -11,14 +11,14 @@ from typing import Any
 from sparkdl.errors import ConfigError
 from sparkdl.train.callbacks.base import Callback, Callbacks
 from sparkdl.train.checkpoint.writer import Checkpoints
-from sparkdl.train.config import Task
+from sparkdl.train.config import FitSpec
 from sparkdl.train.interrupt import stop_on_interrupt
 from sparkdl.train.profiling.profile import Profile
-from sparkdl.train.sparse.dirty_rows import RowMarks
-from sparkdl.train.state import Run
+from sparkdl.train.sparse.dirty_rows import DirtyRowTracker
+from sparkdl.train.state import TrainState
 from sparkdl.train.step import allocator
 from sparkdl.train.steps import Steps
-from sparkdl.train.update import StepSums, rate_at
+from sparkdl.train.update import StepSums, learning_rate_at
 
 __all__ = ["Loop"]
 
@@ -45,7 +45,7 @@ class Loop:
     """
 
     def __init__(
-        self, task: Task, run: Run, callbacks: Sequence[Callback] = (), checkpoints: Checkpoints | None = None
+        self, task: FitSpec, run: TrainState, callbacks: Sequence[Callback] = (), checkpoints: Checkpoints | None = None
     ) -> None:
         self.task = task
         self.run = run
@@ -55,8 +55,11 @@ class Loop:
         self._last_step_updates = 1
         run.epochs, run.steps_per_epoch = task.training.epochs, task.steps_per_epoch
         run.figures = self._list_record_keys()
-        run.marks = None if task.tables is None else RowMarks(task.model.layout, task.tables)
-        watched, metrics = task.schedule.watches, self._list_metrics()  # excludes times, which differ by worker
+        run.marks = None if task.tables is None else DirtyRowTracker(task.model.layout, task.tables)
+        watched, metrics = (
+            task.schedule.monitored_metric,
+            self._list_metrics(),
+        )  # excludes times, which differ by worker
         if watched is not None and watched not in metrics:
             raise ConfigError(f"schedule.monitor must name a metric; got {watched!r}. Available: {', '.join(metrics)}.")
 
@@ -65,7 +68,7 @@ class Loop:
         return nullcontext() if self.profile is None else self.profile.span(name)
 
     @contextmanager
-    def watching(self) -> Iterator[None]:
+    def fit_context(self) -> Iterator[None]:
         """Handle interrupts, call the callbacks' start and end hooks, and write the final checkpoint on exit."""
         with stop_on_interrupt(self.run):
             self.callbacks.begin(self.run)
@@ -75,7 +78,7 @@ class Loop:
                 self.callbacks.failed(self.run, e)
                 raise
             finally:
-                allocator.release()
+                allocator.release_freed_memory()
             if self.checkpoints is not None:
                 self.callbacks.collect(self.run)
                 self.checkpoints.finish(self.run)
@@ -87,7 +90,7 @@ class Loop:
         Args:
             steps: The strategy's implementation of training steps and validation.
         """
-        with self.watching():
+        with self.fit_context():
             self.train(steps)
 
     def train(self, steps: Steps) -> None:
@@ -148,12 +151,12 @@ class Loop:
         try:
             step = steps.step(run.epoch, run.step_in_epoch)
         except Exception as e:
-            run.note_changed(None)  # the step may have changed any row before it failed
+            run.mark_rows_changed(None)  # the step may have changed any row before it failed
             if run.stop_reason is None:
                 raise
             log.info("the interrupted step did not complete: %s", e)
             return False
-        run.note_changed(step.changed)
+        run.mark_rows_changed(step.changed)
         if step.profile is not None:
             run.profile = run.profile or Profile()
             run.profile.merge(step.profile)
@@ -187,7 +190,7 @@ class Loop:
             with self.span("evaluate"):
                 sums = steps.evaluate(run.params)
             record |= {f"val_{name}": value for name, value in task.metrics.results(sums).items()}
-        record["lr"] = rate_at(task, run.step - 1, run.schedule_state)  # rate of the epoch's last update
+        record["lr"] = learning_rate_at(task, run.step - 1, run.schedule_state)  # rate of the epoch's last update
         record["seconds"] = run.epoch_seconds
         record["samples_per_s"] = run.epoch_rows / max(run.epoch_seconds, 1e-9)
         record |= steps.figures()
@@ -195,4 +198,4 @@ class Loop:
         task.schedule.observe(run.schedule_state, record)
         self.epoch_end(record)
         self.save()
-        steps.agree()
+        steps.sync_stop_decision()

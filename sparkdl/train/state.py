@@ -11,24 +11,24 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.compiled import KernelStatus
-from sparkdl.storage.mapped import moved
-from sparkdl.storage.tensors import under
+from sparkdl.storage.mapped import spill_to_file
+from sparkdl.storage.tensors import select_prefix
 from sparkdl.train.history import History
 from sparkdl.train.profiling.profile import Profile
-from sparkdl.train.profiling.usage import Usage, WorkerTable
-from sparkdl.train.sparse.dirty_rows import ROWS, RowMarks, TableRows
+from sparkdl.train.profiling.usage import Usage, WorkerUsage
+from sparkdl.train.sparse.dirty_rows import ROWS, DirtyRowTracker, EmbeddingRowSelection
 
-__all__ = ["Run", "RunState", "split_state"]
+__all__ = ["StateSnapshot", "TrainState", "split_state"]
 
 COUNTERS = ("epoch", "step", "step_in_epoch", "skipped", "epoch_rows", "epoch_seconds")
 
 
-class RunState(NamedTuple):
+class StateSnapshot(NamedTuple):
     """Serializable snapshot of the training state, as sent to workers and stored in checkpoints.
 
     Attributes:
         arrays: "params", "metrics", "opt/NAME" and "strategy/NAME". A partial snapshot has "rows", and its arrays
-            "params[rows]" and so on hold only those rows of the sparse embedding tables (see `TableRows`).
+            "params[rows]" and so on hold only those rows of the sparse embedding tables (see `EmbeddingRowSelection`).
         values: JSON values under "run" (the counters), "schedule" and "strategy".
     """
 
@@ -37,7 +37,7 @@ class RunState(NamedTuple):
 
 
 @dataclass
-class Run:
+class TrainState:
     """The mutable state of one fit. Callbacks receive it in their hooks.
 
     There is no random state: every generator is seeded from the seed and the counters. The attributes from `signal` on
@@ -87,32 +87,32 @@ class Run:
     steps_per_epoch: int = 0
     figures: tuple[str, ...] = ()
     settings: Mapping[str, Any] = field(default_factory=dict)
-    workers: WorkerTable | None = None
+    workers: WorkerUsage | None = None
     profile: Profile | None = None
-    marks: RowMarks | None = None
+    marks: DirtyRowTracker | None = None
 
     def move_to_disk(self) -> None:
         """Move parameters and optimizer state to memory-mapped files, to reduce the driver's memory use."""
-        self.params = moved(self.params)
-        self.opt_state = {name: moved(slot) for name, slot in self.opt_state.items()}
+        self.params = spill_to_file(self.params)
+        self.opt_state = {name: spill_to_file(slot) for name, slot in self.opt_state.items()}
 
     def counters(self) -> dict[str, Any]:
         """Return the progress counters, such as epoch and step, by name."""
         return {name: getattr(self, name) for name in COUNTERS}
 
-    def count_from(self, counters: Mapping[str, Any]) -> None:
+    def restore_counters(self, counters: Mapping[str, Any]) -> None:
         """Set the progress counters from the result of `counters`."""
         for name in COUNTERS:
             setattr(self, name, counters[name])
 
-    def state(self) -> RunState:
+    def state(self) -> StateSnapshot:
         """Return a snapshot that shares this state's arrays. It omits history, callbacks and the stop reason."""
         strategy, values = split_state("strategy/", self.strategy_state)
         arrays = {"params": self.params, "metrics": self.epoch_metrics} | strategy
         arrays |= {f"opt/{name}": slot for name, slot in self.opt_state.items()}
-        return RunState(arrays, {"run": self.counters(), "schedule": self.schedule_state, "strategy": values})
+        return StateSnapshot(arrays, {"run": self.counters(), "schedule": self.schedule_state, "strategy": values})
 
-    def restore(self, state: RunState) -> None:
+    def restore(self, state: StateSnapshot) -> None:
         """Load a snapshot, overwriting parameters and optimizer state in place.
 
         Args:
@@ -128,25 +128,25 @@ class Run:
         if rows is not None:
             assert self.marks is not None
             arrays = self.marks.of(rows).put(arrays, self.state().arrays)
-        self.note_changed(rows)
+        self.mark_rows_changed(rows)
         _copy_into(self.params, arrays["params"])
-        for name, slot in under("opt/", arrays).items():
+        for name, slot in select_prefix("opt/", arrays).items():
             _copy_into(self.opt_state.setdefault(name, slot), slot)
         self.epoch_metrics = arrays["metrics"]
-        self.count_from(values["run"])
+        self.restore_counters(values["run"])
         self.schedule_state = dict(values["schedule"])
-        self.strategy_state = {**values["strategy"], **under("strategy/", arrays)}
+        self.strategy_state = {**values["strategy"], **select_prefix("strategy/", arrays)}
 
-    def note_changed(self, rows: Array | None) -> None:
+    def mark_rows_changed(self, rows: Array | None) -> None:
         """Mark rows of the sparse embedding tables as changed. None marks all rows."""
         if self.marks is not None:
             self.marks.add(rows)
 
-    def changed_rows(self) -> TableRows | None:
+    def changed_rows(self) -> EmbeddingRowSelection | None:
         """Return the embedding rows changed since the marks were cleared, or None if any may have changed."""
         return None if self.marks is None else self.marks.changed()
 
-    def note_job(
+    def record_job_usage(
         self, shares: Mapping[int, tuple[str, Usage]], seconds: float, *, kernels: Mapping[int, KernelStatus] = {}
     ) -> None:
         """Record each worker's resource usage in one driver-launched job that took `seconds`.
@@ -157,7 +157,7 @@ class Run:
             kernels: Status of the compiled kernels, by rank.
         """
         if self.workers is None or len(self.workers.places) != len(shares):
-            self.workers = WorkerTable(len(shares), time.monotonic() - seconds)
+            self.workers = WorkerUsage(len(shares), time.monotonic() - seconds)
         self.workers.add_job(shares, seconds)
         for rank, status in kernels.items():
             self.workers.record_kernels(rank, status)

@@ -70,5 +70,5 @@ class Steps(ABC):
         """Return strategy-specific metrics to add to the record of the completed epoch."""
         return {}
 
-    def agree(self) -> None:  # noqa: B027  # optional hook
+    def sync_stop_decision(self) -> None:  # noqa: B027  # optional hook
         """Synchronize the decision to stop or continue across workers, after an epoch's callbacks have run."""

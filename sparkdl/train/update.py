@@ -14,11 +14,11 @@ from sparkdl._typing import Array
 from sparkdl.errors import TrainingError
 from sparkdl.nn.layout import Segment
 from sparkdl.optim.clip import norm
-from sparkdl.train.config import Task
-from sparkdl.train.state import Run
+from sparkdl.train.config import FitSpec
+from sparkdl.train.state import TrainState
 from sparkdl.train.step.vector import StepVector
 
-__all__ = ["OwnSlice", "StepSums", "apply_update", "is_usable", "learning_rate", "rate_at"]
+__all__ = ["ParameterShard", "StepSums", "apply_update", "check_finite_update", "learning_rate", "learning_rate_at"]
 
 log = logging.getLogger(__name__)
 
@@ -41,19 +41,19 @@ class StepSums(NamedTuple):
     grad_norm: float
 
 
-def learning_rate(task: Task, run: Run) -> float:
+def learning_rate(task: FitSpec, run: TrainState) -> float:
     """Return the learning rate of the next update: the base rate times the schedule's factor."""
-    return rate_at(task, run.step, run.schedule_state)
+    return learning_rate_at(task, run.step, run.schedule_state)
 
 
-def rate_at(task: Task, step: int, schedule_state: Mapping[str, Any]) -> float:
+def learning_rate_at(task: FitSpec, step: int, schedule_state: Mapping[str, Any]) -> float:
     """Return the learning rate of update `step`, counted from 0."""
     factor: Callable[..., float] = task.schedule.factor
     return task.optimizer.lr * factor(step, task.steps_per_epoch, task.total_steps, schedule_state)
 
 
 @dataclass(frozen=True)
-class OwnSlice:
+class ParameterShard:
     """The range of trainable parameters that this worker updates.
 
     Attributes:
@@ -70,7 +70,7 @@ class OwnSlice:
 
 
 def apply_update(
-    task: Task, run: Run, sums: StepVector, mean: Array | None = None, own: OwnSlice | None = None
+    task: FitSpec, run: TrainState, sums: StepVector, mean: Array | None = None, own: ParameterShard | None = None
 ) -> StepSums:
     """Update the parameters, optimizer state and step counter of `run`, in place.
 
@@ -91,11 +91,11 @@ def apply_update(
         TrainingError: If the loss or gradient is not finite and `on_nonfinite` is "error".
     """
     lr, grad_norm = learning_rate(task, run), 0.0
-    own = own or OwnSlice(slice(0, sums.trainable), task.model.layout.trainable_segments, norm)
+    own = own or ParameterShard(slice(0, sums.trainable), task.model.layout.trainable_segments, norm)
     if sums.weight > 0:
         mean = sums.mean() if mean is None else mean
         grad_norm = task.training.clip.apply(mean, own.norm)
-        if is_usable(task, run, sums.loss, grad_norm):
+        if check_finite_update(task, run, sums.loss, grad_norm):
             if own.step is None:
                 task.optimizer.step(run.params[own.where], mean, run.opt_state, lr, own.segments)
             else:
@@ -106,7 +106,7 @@ def apply_update(
     return StepSums(sums.loss, sums.weight, sums.rows, lr, grad_norm)
 
 
-def is_usable(task: Task, run: Run, loss: float, norm: float) -> bool:
+def check_finite_update(task: FitSpec, run: TrainState, loss: float, norm: float) -> bool:
     """Return whether loss and gradient norm are finite. If not, raise or count a skip, per `on_nonfinite`."""
     if math.isfinite(loss) and math.isfinite(norm):
         return True

@@ -13,14 +13,14 @@ from sparkdl.samplers import (
     SuccessiveHalving,
     Uniform,
 )
-from sparkdl.tuning.distillation import Distilled, distill
+from sparkdl.tuning.distillation import DistillationResult, distill
 from sparkdl.tuning.ensembles import ensemble
-from sparkdl.tuning.results import Search
+from sparkdl.tuning.results import SearchResult
 from sparkdl.tuning.search import fit_ensemble, run_search, search
 from sparkdl.tuning.settings import TrialSettings
 
 __all__ = [
-    "Distilled",
+    "DistillationResult",
     "Evolution",
     "GridSearch",
     "Integers",
@@ -30,7 +30,7 @@ __all__ = [
     "OptunaSearch",
     "PopulationBased",
     "RandomSearch",
-    "Search",
+    "SearchResult",
     "SuccessiveHalving",
     "TrialSettings",
     "Uniform",

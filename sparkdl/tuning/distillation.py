@@ -10,26 +10,26 @@ from typing import Any
 
 from sparkdl._text import format_table
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import Master, backend_of, spooled
+from sparkdl.api.sources import Master, create_backend, materialize_shards
 from sparkdl.api.training.fit import train_task
 from sparkdl.api.training.presets import TabularRecipe
-from sparkdl.api.training.resume import Start
-from sparkdl.api.training.settings import Build, FitSettings, named
+from sparkdl.api.training.resume import StartingPoint
+from sparkdl.api.training.settings import Build, FitSettings, resolve_component
 from sparkdl.backends import Backend, Shards
 from sparkdl.config import from_python
 from sparkdl.data import DataInfo, DataSpec
-from sparkdl.nn import Layer, plain_loss
-from sparkdl.strategies import Auto, Strategy, check_compatibility, placement_for
+from sparkdl.nn import Layer, unwrap_loss
+from sparkdl.strategies import Auto, Strategy, build_placement, check_compatibility
 from sparkdl.strategies.tree_aggregate import evaluate_shard, tree_depth
-from sparkdl.train import MetricSet, Part, Task, Training
+from sparkdl.train import FitSpec, MetricSet, PartialResult, Training
 from sparkdl.train.step.distillation import Teacher
 from sparkdl.tuning.shard_cache import TrainingData
 
-__all__ = ["Distilled", "distill"]
+__all__ = ["DistillationResult", "distill"]
 
 
 @dataclass(frozen=True)
-class Distilled:
+class DistillationResult:
     """The result of `distill`. It prints as a comparison of teacher and student.
 
     Args:
@@ -63,7 +63,7 @@ def distill(
     workers: int = 0,
     backend: Master = "threads",
     **settings: Any,
-) -> Distilled:
+) -> DistillationResult:
     """Train a student network on a teacher's predictions and the true labels (Hinton et al. 2015).
 
     Args:
@@ -88,22 +88,25 @@ def distill(
     """
     info, loss = teacher.data, teacher.model.loss
     training = replace(from_python(Training, training, "training") or Training(), dtype=info.spec.dtype)
-    settings = {"loss": plain_loss(loss)} | settings
+    settings = {"loss": unwrap_loss(loss)} | settings
     fit_settings = FitSettings(net, training=training, **settings)
-    requested = named("strategy", strategy) or Auto()
+    requested = resolve_component("strategy", strategy) or Auto()
     check_compatibility(requested, training, optimizer=fit_settings.chosen.optimizer, net=net, distillation=True)
-    strategy, workers = requested.plan(workers, backend_of(data, workers, backend).slots())
+    strategy, workers = requested.plan(workers, create_backend(data, workers, backend).slots())
     encoding: dict[str, Any] = {"labels": info.labels, "preprocess": info.preprocess, "info": info}
-    placement = placement_for(strategy, training)
+    placement = build_placement(strategy, training)
     options: dict[str, Any] = {"valid": valid, "workers": workers, "master": backend, "placement": placement}
-    with spooled(data, _build_student_spec(info, valid is not None), **encoding, **options) as (executor, shards):
+    with materialize_shards(data, _build_student_spec(info, valid is not None), **encoding, **options) as (
+        executor,
+        shards,
+    ):
         task, callbacks = fit_settings.task(shards.info, len(placement(len(shards.handles)).readers))
         task = replace(task, teacher=Teacher(teacher.model, teacher.params, temperature, soft))
-        task, run, _ = Start({}).begin(task, executor, None)
+        task, run, _ = StartingPoint({}).begin(task, executor, None)
         model = train_task(task, run, strategy, shards, executor, callbacks)
         metrics = [_evaluate(task, trained, shards, executor) for trained in (teacher, model)]
     sizes = teacher.model.layout.size, model.model.layout.size
-    return Distilled(model, metrics[0], metrics[1], sizes)
+    return DistillationResult(model, metrics[0], metrics[1], sizes)
 
 
 def _build_student_spec(info: DataInfo, held_out: bool) -> DataSpec:
@@ -113,11 +116,13 @@ def _build_student_spec(info: DataInfo, held_out: bool) -> DataSpec:
     return spec if held_out else replace(spec, valid_fraction=old.valid_fraction, valid_column=old.valid_column)
 
 
-def _evaluate(task: Task, model: TrainedModel, shards: Shards, backend: Backend) -> dict[str, Any]:
+def _evaluate(task: FitSpec, model: TrainedModel, shards: Shards, backend: Backend) -> dict[str, Any]:
     """Evaluate a model on the validation set. Return {} if there is none."""
     metrics = MetricSet(model.model.loss, task.metrics.metrics, model.model.out_shape)
     evaluation = replace(task, fit_id=uuid.uuid4().hex, model=model.model, metrics=metrics, teacher=None)
     depth = tree_depth(len(shards.handles), 8 * metrics.size, backend.max_result_bytes)
     with backend.share(evaluation) as shared, backend.share(model.params) as params:
-        part = backend.tree_aggregate(shards, functools.partial(evaluate_shard, shared, params), Part.plus, depth)
+        part = backend.tree_aggregate(
+            shards, functools.partial(evaluate_shard, shared, params), PartialResult.plus, depth
+        )
     return metrics.results(part.total().metrics)

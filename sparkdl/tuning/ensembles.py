@@ -25,9 +25,9 @@ from sparkdl.nn import (
     Sequential,
     Softmax,
     Standardized,
-    plain_loss,
+    unwrap_loss,
 )
-from sparkdl.nn.layer import kind_of
+from sparkdl.nn.layer import config_name_of
 from sparkdl.nn.losses.regression import ScaledLoss
 from sparkdl.train import History
 
@@ -50,7 +50,7 @@ def ensemble(models: Sequence[TrainedModel]) -> TrainedModel:
         raise ConfigError("An ensemble needs at least one model; got none.")
     first = models[0]
     losses = [_unwrap_member_loss(model.model.loss) for model in models]
-    plain = [plain_loss(loss) for loss in losses]
+    plain = [unwrap_loss(loss) for loss in losses]
     for i, model in enumerate(models):
         if not have_same_encoding(model.data, first.data) or type(plain[i]) is not type(plain[0]):
             raise ConfigError(
@@ -67,9 +67,9 @@ def ensemble(models: Sequence[TrainedModel]) -> TrainedModel:
     params = np.empty(combined.layout.size, first.params.dtype)
     views = combined.layout.views(params)
     for i, (member, model) in enumerate(zip(nets, models, strict=True)):
-        inner = "" if member is model.model.net else f"{kind_of(type(model.model.net))}_0/"
+        inner = "" if member is model.model.net else f"{config_name_of(type(model.model.net))}_0/"
         for name, values in model.model.layout.views(model.params).items():
-            views[f"concat_0/sequential_{i}/{kind_of(type(member))}_0/{inner}{name}"][...] = values
+            views[f"concat_0/sequential_{i}/{config_name_of(type(member))}_0/{inner}{name}"][...] = values
     return TrainedModel(combined, params, first.data, first.metrics, History(), updates=sum(m.updates for m in models))
 
 

@@ -14,13 +14,13 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from sparkdl._compat import check_format_version, resolve_key
-from sparkdl.config.settings import differences
+from sparkdl.config.settings import describe_differences
 from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.samplers import Trial
 from sparkdl.storage.files import Files, list_folder
 from sparkdl.storage.folders import publish_folder
-from sparkdl.storage.records import read_sealed, sealed
+from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
 from sparkdl.tuning.trial_job import StateFiles
 
 __all__ = ["Journal", "TrialRecord", "rank_records", "read_search_settings"]
@@ -71,7 +71,7 @@ class TrialRecord:
 def read_search_settings(files: Files, folder: str) -> dict[str, Any]:
     """Return the settings of the search in `folder`, or {} if there is none. `Journal` reports damaged files."""
     try:
-        return dict(read_sealed(files, posixpath.join(folder, SEARCH))["about"])
+        return dict(read_checksummed_json(files, posixpath.join(folder, SEARCH))["about"])
     except (OSError, KeyError, TypeError, ValueError):
         return {}
 
@@ -101,7 +101,7 @@ class Journal:
         self.records.append(record)
         records = [record.to_json() for record in self.records]
         text = {"format_version": FORMAT_VERSION, "about": dict(self._settings), "records": records}
-        self._files.write_bytes(posixpath.join(self._folder, SEARCH), sealed(text, nan=True))
+        self._files.write_bytes(posixpath.join(self._folder, SEARCH), encode_checksummed_json(text, nan=True))
 
     def state(self, source: tuple[int, float] | None) -> StateFiles | None:
         """Read the checkpoint files of the trial stage `source`. Return None if there are none."""
@@ -129,7 +129,7 @@ class Journal:
     def _read(self) -> list[TrialRecord]:
         path = posixpath.join(self._folder, SEARCH)
         try:
-            stored = read_sealed(self._files, path)
+            stored = read_checksummed_json(self._files, path)
             check_format_version(stored, FORMAT_VERSION, f"The search journal {path}")
             stored_settings = {
                 resolve_key(key, warn=False): value for key, value in redact(dict(stored["about"])).items()
@@ -139,7 +139,7 @@ class Journal:
             return []
         except (OSError, KeyError, TypeError, ValueError) as e:
             raise ModelFormatError(f"The search in {path} cannot be read: {e}. Choose another tune.folder.") from e
-        if other := differences(stored_settings, self._settings):
+        if other := describe_differences(stored_settings, self._settings):
             raise ConfigError(
                 f"{self._folder} holds another search: {'; '.join(other)}. Choose another tune.folder, or delete it."
             )

@@ -9,20 +9,20 @@ from typing import TYPE_CHECKING, Any
 
 from sparkdl._text import format_table
 from sparkdl.api.model import TrainedModel
-from sparkdl.nn.summary import Text
+from sparkdl.nn.summary import DisplayText
 from sparkdl.tuning.journal import TrialRecord
 
 if TYPE_CHECKING:
     import pandas as pd
 
-__all__ = ["Search", "to_toml", "trial_line"]
+__all__ = ["SearchResult", "format_trial_line", "to_toml"]
 
 MAX_SHOWN_TRIALS = 20
 MAX_CELL_CHARS = 40
 
 
 @dataclass(frozen=True, eq=False)
-class Search:
+class SearchResult:
     """The result of a hyperparameter search. It prints as a table of trials.
 
     Args:
@@ -71,9 +71,9 @@ class Search:
         names = ["trial", self.monitor, *self._other_metrics, "epochs", "seconds", *self._keys, "error"]
         return pd.DataFrame(rows, columns=names)
 
-    def to_toml(self) -> Text:
+    def to_toml(self) -> DisplayText:
         """Format the best hyperparameters as TOML for a configuration file."""
-        return Text(to_toml(self.settings))
+        return DisplayText(to_toml(self.settings))
 
     def __repr__(self) -> str:
         head = ["trial", self.monitor, *self._other_metrics, "epochs", "seconds", *self._keys]
@@ -95,7 +95,7 @@ class Search:
         return [str(record.trial.number), score, *others, epochs, f"{record.seconds:.1f}", *values]
 
 
-def trial_line(record: TrialRecord) -> str:
+def format_trial_line(record: TrialRecord) -> str:
     """Format the progress line for a finished trial stage."""
     values = "  ".join(f"{key} {_format_cell(value)}" for key, value in record.trial.values.items()) or "baseline"
     if record.error is not None:

@@ -12,11 +12,11 @@ from sparkdl.credentials import redact_text
 from sparkdl.errors import TrainingError
 from sparkdl.samplers import Finished, NextTrial, Trial
 from sparkdl.train import INTERRUPTED
-from sparkdl.train.callbacks.monitor import MonitorMode, direction
+from sparkdl.train.callbacks.monitor import MonitorMode, improvement_sign
 from sparkdl.train.interrupt import stop_on_interrupt
 from sparkdl.tuning.journal import Journal, TrialRecord, rank_records
 from sparkdl.tuning.slots import TrialSlots
-from sparkdl.tuning.trial_job import Outcome
+from sparkdl.tuning.trial_job import TrialOutcome
 
 __all__ = ["TrialScheduler"]
 
@@ -48,8 +48,8 @@ class TrialScheduler:
         journal: Journal,
         next_trial: NextTrial,
         slots: TrialSlots,
-        run: Callable[[Trial], Outcome],
-        files: Callable[[Trial, Outcome], Mapping[str, bytes]],
+        run: Callable[[Trial], TrialOutcome],
+        files: Callable[[Trial, TrialOutcome], Mapping[str, bytes]],
         monitor: str,
         mode: MonitorMode = "auto",
         best: int = 1,
@@ -59,7 +59,7 @@ class TrialScheduler:
         self.journal, self.slots, self.best = journal, slots, best
         self.stop_reason: str | None = None
         self.signal: int | None = None
-        self._monitor, self._sign = monitor, direction(monitor, mode)
+        self._monitor, self._sign = monitor, improvement_sign(monitor, mode)
         self._next, self._run, self._files, self._on_trial = next_trial, run, files, on_trial
         self._alive = alive
         self._running: list[Trial] = []
@@ -115,16 +115,16 @@ class TrialScheduler:
                 self._changed.wait(POLL_S)
         return None
 
-    def _run_trial(self, trial: Trial) -> Outcome:
+    def _run_trial(self, trial: Trial) -> TrialOutcome:
         try:
             outcome = self._run(trial)
         except Exception as e:
-            outcome = Outcome.failed(e)
+            outcome = TrialOutcome.failed(e)
         if outcome.error is not None and self.stop_reason is None and not self._alive():
             raise TrainingError(f"The search cannot continue because Spark has stopped: {outcome.error}")
         return outcome
 
-    def _finish_trial(self, trial: Trial, outcome: Outcome) -> None:
+    def _finish_trial(self, trial: Trial, outcome: TrialOutcome) -> None:
         with self._changed:
             if outcome.stop_reason == INTERRUPTED or (self.stop_reason is not None and outcome.error is not None):
                 return
@@ -146,7 +146,7 @@ class TrialScheduler:
         return Finished(record.trial, math.inf if value is None else -self._sign * value)
 
 
-def _build_record(trial: Trial, outcome: Outcome, monitor: str) -> TrialRecord:
+def _build_record(trial: Trial, outcome: TrialOutcome, monitor: str) -> TrialRecord:
     if outcome.error is not None:
         error = redact_text(outcome.error)
         log.info("trial %d failed: %s", trial.number, error)

@@ -17,16 +17,16 @@ from pyspark import InheritableThread
 from pyspark.sql import DataFrame
 
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import Master, as_table, backend_of
+from sparkdl.api.sources import Master, as_table, create_backend
 from sparkdl.api.training.presets import TabularRecipe
-from sparkdl.api.training.resume import find_start
+from sparkdl.api.training.resume import find_starting_point
 from sparkdl.api.training.settings import Build
 from sparkdl.api.training.targets import resolve_targets
 from sparkdl.backends import Backend, ProcessBackend
-from sparkdl.backends.spark.base import AnySparkBackend
-from sparkdl.compiled.blas import multiplying_alone
+from sparkdl.backends.spark.base import BaseSparkBackend
+from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.config import ModelConfig, TuneConfig, from_python
-from sparkdl.config.settings import settings_of
+from sparkdl.config.settings import flatten_settings
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.limits import MAX_TRIALS, check_limit
@@ -36,19 +36,19 @@ from sparkdl.samplers import Distribution, Evolution, GridSearch, Sampler, Space
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.tensors import pack
-from sparkdl.train import History, OnInterrupt, Training, pass_on
+from sparkdl.train import History, OnInterrupt, Training, propagate_signal
 from sparkdl.train.callbacks.monitor import MonitorMode
-from sparkdl.train.callbacks.progress import Lines, is_watched
+from sparkdl.train.callbacks.progress import ThrottledWriter, is_interactive
 from sparkdl.train.checkpoint.warm_start import WEIGHTS
 from sparkdl.tuning.ensembles import ensemble, have_same_encoding
 from sparkdl.tuning.journal import Journal, TrialRecord, read_search_settings
-from sparkdl.tuning.results import Search, trial_line
+from sparkdl.tuning.results import SearchResult, format_trial_line
 from sparkdl.tuning.scheduler import TrialScheduler
 from sparkdl.tuning.settings import TrialSettings
 from sparkdl.tuning.shard_cache import ShardCache, TrainingData
 from sparkdl.tuning.slots import ProcessSlots, ThreadSlots, TrialSlots
 from sparkdl.tuning.spark_slots import SparkSlots
-from sparkdl.tuning.trial_job import Outcome
+from sparkdl.tuning.trial_job import TrialOutcome
 from sparkdl.tuning.trials import HISTORY, Trials
 
 __all__ = ["fit_ensemble", "run_search", "search"]
@@ -79,7 +79,7 @@ def search(
     freeze: Sequence[str] = (),
     on_trial: Callable[[TrialRecord], None] | None = None,
     **settings: Any,
-) -> Search:
+) -> SearchResult:
     """Search for the hyperparameters with the best validation score.
 
     The data is prepared once and shared by the trials. A failed trial is recorded and the search continues.
@@ -184,7 +184,7 @@ def run_search(
     master: Master = "threads",
     on_trial: Callable[[TrialRecord], None] | None = None,
     on_interrupt: OnInterrupt = "return",
-) -> Search:
+) -> SearchResult:
     """Run a hyperparameter search from configuration objects. `search` is the convenient form.
 
     Args:
@@ -207,8 +207,8 @@ def run_search(
         TrainingError: If all trials fail.
     """
     settings = _resolve_settings(data, settings, tune)
-    backend = backend_of(data, tune.workers, master)
-    start = find_start(None, None if weights is None else os.fspath(weights), {}, None, backend)
+    backend = create_backend(data, tune.workers, master)
+    start = find_starting_point(None, None if weights is None else os.fspath(weights), {}, None, backend)
     with ExitStack() as stack:
         files = backend.files(tune.folder) if tune.folder else LocalFiles()
         folder = tune.folder or stack.enter_context(tempfile.TemporaryDirectory(prefix="sparkdl-search-"))
@@ -239,13 +239,13 @@ def run_search(
             trials.monitor,
             tune.mode,
             tune.ensemble,
-            on_trial or partial(_print_progress, Lines(rare=not is_watched())),
-            lambda: not isinstance(backend, AnySparkBackend) or backend.is_running,
+            on_trial or partial(_print_progress, ThrottledWriter(rare=not is_interactive())),
+            lambda: not isinstance(backend, BaseSparkBackend) or backend.is_running,
         )
         run.run_all(partial(InheritableThread, session=data.sparkSession) if isinstance(data, DataFrame) else Thread)
         result = _build_result(trials, run)
     if on_interrupt == "raise":
-        pass_on(run.signal, f"the search was interrupted after {len(run.journal.records)} trials", result)
+        propagate_signal(run.signal, f"the search was interrupted after {len(run.journal.records)} trials", result)
     if result is None:
         raise KeyboardInterrupt
     return result
@@ -270,9 +270,9 @@ def _keep_defaults_version(settings: TrialSettings, known: DataInfo | None, stor
     return replace(settings, data=replace(settings.data, defaults_version=version))
 
 
-def _print_progress(lines: Lines, record: TrialRecord) -> None:
+def _print_progress(lines: ThrottledWriter, record: TrialRecord) -> None:
     """Print a trial's progress line. Lines are throttled if the output is not interactive."""
-    lines.offer(trial_line(record))
+    lines.offer(format_trial_line(record))
 
 
 def _prepare_data(trials: Trials) -> DataInfo:
@@ -291,7 +291,7 @@ def _prepare_data(trials: Trials) -> DataInfo:
 
 def _describe_search(trials: Trials, info: DataInfo) -> dict[str, Any]:
     """Collect the settings that identify a search. The trial count is excluded, so a search can be extended."""
-    sampler = settings_of(**{"tune.sampler": trials.tune.sampler})
+    sampler = flatten_settings(**{"tune.sampler": trials.tune.sampler})
     sampler.pop("tune.sampler.trials", None)
     space = {f"tune.space.{key}": str(distribution) for key, distribution in trials.tune.space.distributions.items()}
     rest = {"tune.monitor": trials.monitor, "tune.ensemble": trials.tune.ensemble, "data.rows": info.checksum}
@@ -303,25 +303,25 @@ def _create_slots(trials: Trials, backend: Backend, stack: ExitStack) -> TrialSl
     tune, shard_cache, free = trials.tune, trials.shard_cache, trials.free
     tasks = available_cpus() if free.tasks is None else free.tasks
     count = tune.slots or max(1, tasks // tune.workers)
-    if isinstance(backend, AnySparkBackend) and tune.workers == 1:
+    if isinstance(backend, BaseSparkBackend) and tune.workers == 1:
         return stack.enter_context(SparkSlots(shard_cache, backend, count))
     if isinstance(backend, ProcessBackend) and tune.workers == 1:
         processes = ProcessSlots(shard_cache, count)
         stack.callback(processes.stop)
         return processes
     if free.within == "process" and count > 1:
-        stack.enter_context(multiplying_alone())  # the trials already occupy all cores
+        stack.enter_context(single_threaded_blas())  # the trials already occupy all cores
     return ThreadSlots(shard_cache, count, copies=free.within == "cluster")
 
 
-def _serialize_trial(trials: Trials, trial: Trial, outcome: Outcome) -> dict[str, bytes]:
+def _serialize_trial(trials: Trials, trial: Trial, outcome: TrialOutcome) -> dict[str, bytes]:
     """Serialize a trial's weights and history."""
     assert outcome.params is not None
     layout = trials.task(trial.values).model.layout
     return {WEIGHTS: pack(layout.views(outcome.params)), HISTORY: History(outcome.history).to_json().encode()}
 
 
-def _build_result(trials: Trials, run: TrialScheduler) -> Search | None:
+def _build_result(trials: Trials, run: TrialScheduler) -> SearchResult | None:
     """Build the search result, or None if stopped before any trial finished. Raise TrainingError if all failed."""
     records = run.ranked()
     best = [record.trial for record in records[: run.best] if record.score is not None]
@@ -336,4 +336,4 @@ def _build_result(trials: Trials, run: TrialScheduler) -> Search | None:
         models[0] if len(models) == 1 else ensemble([m for m in models if have_same_encoding(m.data, models[0].data)])
     )
     settings = trials.tables(best[0].values)
-    return Search(model, tuple(records), trials.monitor, settings, run.stop_reason, trials.given)
+    return SearchResult(model, tuple(records), trials.monitor, settings, run.stop_reason, trials.given)

@@ -8,13 +8,13 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from sparkdl.api.training.presets import TabularRecipe, recipe_for
-from sparkdl.api.training.settings import UNNAMED, Build, FitSettings, loss_for, named
-from sparkdl.codec import Where
-from sparkdl.config import Config, ModelConfig, TrainingConfig, changed, from_python
+from sparkdl.api.training.presets import TabularRecipe, find_preset
+from sparkdl.api.training.settings import UNNAMED, Build, FitSettings, resolve_component, resolve_loss
+from sparkdl.codec import ConfigLocation
+from sparkdl.config import Config, ModelConfig, TrainingConfig, apply_overrides, from_python
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import defaults, find_forms
-from sparkdl.config.settings import Settings, settings_of
+from sparkdl.config.settings import Settings, flatten_settings
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, Loss, Sequential, SoftmaxCrossEntropy
@@ -68,17 +68,23 @@ class TrialSettings:
     ) -> TrialSettings:
         """Build the settings from `fit`-style arguments. `rules` holds the optimizer and the schedule."""
         model: Any = Sequential(net) if isinstance(net, list) else net
-        model = ModelConfig("tabular", args=net.args) if isinstance(net, TabularRecipe) else named("model", model)
+        model = (
+            ModelConfig("tabular", args=net.args)
+            if isinstance(net, TabularRecipe)
+            else resolve_component("model", model)
+        )
         hyperparameters = from_python(Training, training, "training") or Training()
         listed = (metrics,) if isinstance(metrics, str | Mapping | Metric) else metrics
         return cls(
             spec,
             model,
-            loss_for(spec, loss),
-            training=TrainingConfig(hyperparameters, tuple(named("metrics", m) for m in listed), scale_lr=scale_lr),
-            strategy=named("strategy", strategy) or Auto(),
+            resolve_loss(spec, loss),
+            training=TrainingConfig(
+                hyperparameters, tuple(resolve_component("metrics", m) for m in listed), scale_lr=scale_lr
+            ),
+            strategy=resolve_component("strategy", strategy) or Auto(),
             callbacks=tuple(callbacks),
-            **{section: named(section, rule) for section, rule in rules.items()},
+            **{section: resolve_component(section, rule) for section, rule in rules.items()},
         )
 
     @classmethod
@@ -101,7 +107,7 @@ class TrialSettings:
         for key, value in values.items():
             section, _, rest = key.partition(".")
             if section not in SECTIONS:
-                raise Where(SOURCE).unknown(key, SECTIONS)
+                raise ConfigLocation(SOURCE).unknown(key, SECTIONS)
             sections.setdefault(section, {})[rest] = value
         updated = self
         for section, keys in sections.items():
@@ -124,7 +130,7 @@ class TrialSettings:
     @property
     def recipe(self) -> TabularRecipe | None:
         """The model's preset of training defaults, if it has one."""
-        return recipe_for(self.model) if isinstance(self.model, ModelConfig) else None
+        return find_preset(self.model) if isinstance(self.model, ModelConfig) else None
 
     def arguments(self, info: DataInfo) -> dict[str, Any]:
         """Return the network builder's arguments, including defaults. Empty for a built network.
@@ -148,7 +154,7 @@ class TrialSettings:
     def to_json(self) -> Settings:
         """Flatten the settings to plain values by dotted key, for comparison when a search resumes."""
         names = ("data", "model", "loss", "optimizer", "schedule", "strategy")
-        flat = settings_of(**{name: getattr(self, name) for name in names}, training=self.training.settings)
+        flat = flatten_settings(**{name: getattr(self, name) for name in names}, training=self.training.settings)
         return {**flat, "training.epochs": self.training.settings.epochs}
 
     def _override_section(self, section: str, keys: Mapping[str, Any]) -> TrialSettings:
@@ -156,20 +162,20 @@ class TrialSettings:
             return replace(self, model=_override_model(self.model, keys))
         value = getattr(self, section)
         if section in UNNAMED and (value is None or isinstance(value, Mapping)) and not {"", "name"} & keys.keys():
-            changed(section, UNNAMED[section], keys, SOURCE)  # only validates the keys
+            apply_overrides(section, UNNAMED[section], keys, SOURCE)  # only validates the keys
             new: Any = {**(value or {}), **keys}
             return replace(self, **{section: new})
         default_classes = {"loss": SoftmaxCrossEntropy, "optimizer": Adam, "schedule": ConstantRate}
         old = default_classes[section]() if value is None or isinstance(value, Mapping) else value
-        return replace(self, **{section: changed(section, old, keys, SOURCE)})
+        return replace(self, **{section: apply_overrides(section, old, keys, SOURCE)})
 
 
 def _override_model(model: Any, keys: Mapping[str, Any]) -> Any:
     """Apply "model.*" overrides, which change the builder's arguments or select another network."""
     if isinstance(model, ModelConfig):
-        return changed("model", model, keys, SOURCE)
+        return apply_overrides("model", model, keys, SOURCE)
     if "" in keys or {"name", "layers"} & {*find_forms(keys)}:
-        return changed("model", ModelConfig("mlp"), keys, SOURCE)
+        return apply_overrides("model", ModelConfig("mlp"), keys, SOURCE)
     if isinstance(model, Layer) or not callable(model):
         raise ConfigError(
             f"{SOURCE}: cannot search model.{next(iter(keys))}, because the network is already built. Pass a zoo name "
@@ -183,5 +189,5 @@ def _bind_arguments(build: Callable[..., Any], keys: Mapping[str, Any]) -> Calla
     if not any(p.kind is p.VAR_KEYWORD for p in parameters.values()):
         for key in keys:
             if key not in parameters:
-                raise Where(SOURCE, "model").unknown(key, list(parameters)[2:])
+                raise ConfigLocation(SOURCE, "model").unknown(key, list(parameters)[2:])
     return functools.partial(build, **keys)

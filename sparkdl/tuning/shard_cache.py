@@ -9,8 +9,8 @@ from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from sparkdl.api.sources import Master, spooled
-from sparkdl.api.training.resume import Start
+from sparkdl.api.sources import Master, materialize_shards
+from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.text import refine_spec
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import DataSpec, Placement
@@ -41,7 +41,7 @@ class ShardCache:
         data: TrainingData,
         valid: TrainingData | None = None,
         classes: Sequence[Any] | None = None,
-        start: Start | None = None,
+        start: StartingPoint | None = None,
         workers: int = 1,
         master: Master = "threads",
         *,
@@ -49,7 +49,7 @@ class ShardCache:
     ) -> None:
         self.data, self.held_out, self.workers = data, valid is not None, workers
         self._options: dict[str, Any] = {"valid": valid, "workers": workers, "master": master}
-        self._classes, self._start = classes, start or Start({})
+        self._classes, self._start = classes, start or StartingPoint({})
         self._options["refine"] = partial(refine_spec, infer=detect_text and self._start.is_fresh)
         self._cache: list[tuple[Any, tuple[Backend, Shards]]] = []
         self._stack, self._lock = ExitStack(), threading.Lock()
@@ -74,7 +74,9 @@ class ShardCache:
                 "placement": placement,
                 "info": self._start.known,
             }
-            entry = self._stack.enter_context(spooled(self.data, self._start.spec(spec), **encoding, **self._options))
+            entry = self._stack.enter_context(
+                materialize_shards(self.data, self._start.spec(spec), **encoding, **self._options)
+            )
             self._cache.append((cache_key, entry))
             return entry
 

@@ -17,9 +17,9 @@ from sparkdl.backends import LocalBackend
 from sparkdl.backends.processes import new_process
 from sparkdl.data import DataSpec
 from sparkdl.errors import TrainingError
-from sparkdl.train import INTERRUPTED, Callback, Run
+from sparkdl.train import INTERRUPTED, Callback, TrainState
 from sparkdl.tuning.shard_cache import ShardCache
-from sparkdl.tuning.trial_job import Outcome, TrialJob
+from sparkdl.tuning.trial_job import TrialJob, TrialOutcome
 
 __all__ = ["ProcessSlots", "ThreadSlots", "TrialSlots"]
 
@@ -31,7 +31,7 @@ class TrialSlots(Protocol):
 
     @property
     def count(self) -> int: ...
-    def run(self, spec: DataSpec, job: TrialJob) -> Outcome:
+    def run(self, spec: DataSpec, job: TrialJob) -> TrialOutcome:
         """Run a trial on data prepared with `spec`. Raise TrainingError if its worker is lost."""
 
     def stop(self) -> None:
@@ -50,7 +50,7 @@ class ThreadSlots:
         for i in range(count):
             self._copies.put(i if copies else 0)
 
-    def run(self, spec: DataSpec, job: TrialJob) -> Outcome:
+    def run(self, spec: DataSpec, job: TrialJob) -> TrialOutcome:
         """Run a trial on the calling thread."""
         copy = self._copies.get()
         try:
@@ -70,7 +70,7 @@ class _StopOnEvent(Callback):
     def __init__(self, event: threading.Event) -> None:
         self.event = event
 
-    def step_end(self, run: Run, logs: Mapping[str, Any]) -> None:
+    def step_end(self, run: TrainState, logs: Mapping[str, Any]) -> None:
         if self.event.is_set():
             run.stop(INTERRUPTED)
 
@@ -85,7 +85,7 @@ class ProcessSlots:
         for _ in range(count):
             self._idle.put(None)
 
-    def run(self, spec: DataSpec, job: TrialJob) -> Outcome:
+    def run(self, spec: DataSpec, job: TrialJob) -> TrialOutcome:
         """Run a trial in an idle worker process, starting one if needed."""
         shards = self._shard_cache.get(spec, job.placement)[1]
         worker = self._idle.get()
@@ -123,13 +123,13 @@ class _Worker:
         self._process.start()
         child_end.close()  # so that the connection closes when the process exits
 
-    def run(self, work: Any, wait_s: float) -> Outcome:
+    def run(self, work: Any, wait_s: float) -> TrialOutcome:
         """Send a trial to the process and wait. Raise TrainingError if the process exits or times out."""
         dumps: Any = cloudpickle.dumps  # untyped; can pickle classes from scripts and notebooks
         try:
             self._pipe.send_bytes(dumps(work))
             if self._pipe.poll(min(wait_s, threading.TIMEOUT_MAX)):
-                outcome: Outcome = self._pipe.recv()
+                outcome: TrialOutcome = self._pipe.recv()
                 return outcome
             reason = f"the trial process did not respond for {wait_s:.0f} s"
         except (EOFError, OSError):

@@ -14,17 +14,17 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.backends import LocalBackend
-from sparkdl.backends.spark.base import AnySparkBackend
-from sparkdl.backends.spark.errors import own_error
+from sparkdl.backends.spark.base import BaseSparkBackend
+from sparkdl.backends.spark.errors import translate_spark_error
 from sparkdl.backends.spark.watchdog import ThreadJobs
-from sparkdl.data import DataSpec, Handle, LocalShards, Piece
+from sparkdl.data import DataSpec, Handle, LocalShards, ShardFile
 from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS
 from sparkdl.data.spark.materialize import SparkShards, freeze_modules, scratch_folder
 from sparkdl.errors import TrainingError
-from sparkdl.storage.files import aside
+from sparkdl.storage.files import make_temporary_path
 from sparkdl.tuning.shard_cache import ShardCache
 from sparkdl.tuning.slots import GRACE_S
-from sparkdl.tuning.trial_job import Outcome, TrialJob
+from sparkdl.tuning.trial_job import TrialJob, TrialOutcome
 
 __all__ = ["SparkSlots", "localize_shard"]
 
@@ -40,13 +40,13 @@ class SparkSlots:
     needs them. Use this class as a context manager, which deletes the copies on exit.
     """
 
-    def __init__(self, shard_cache: ShardCache, backend: AnySparkBackend, count: int) -> None:
+    def __init__(self, shard_cache: ShardCache, backend: BaseSparkBackend, count: int) -> None:
         self.count, self._shard_cache, self._backend = count, shard_cache, backend
         self._lock, self._sending, self._stack = threading.Lock(), threading.Lock(), ExitStack()
         self._parts: dict[str, Parts] = {}
         self._running, self._stopped = set[ThreadJobs](), False
 
-    def run(self, spec: DataSpec, job: TrialJob) -> Outcome:
+    def run(self, spec: DataSpec, job: TrialJob) -> TrialOutcome:
         """Run a trial as a Spark job, and cancel the job if it hangs."""
         _, shards = self._shard_cache.get(spec, job.placement)
         assert isinstance(shards, SparkShards)
@@ -72,7 +72,7 @@ class SparkSlots:
                 raise (
                     TrainingError(f"the trial's task did not end within {limit:.0f} s")
                     if timed_out.is_set()
-                    else own_error(e)
+                    else translate_spark_error(e)
                 ) from e
             finally:
                 timer.cancel()
@@ -116,17 +116,17 @@ class SparkSlots:
         self._stack.close()
 
 
-def _run_trial(shared: Any, parts: Parts, _: int) -> Outcome:
+def _run_trial(shared: Any, parts: Parts, _: int) -> TrialOutcome:
     """Run one trial inside a Spark task."""
     job, handle = shared.value
-    outcome: Outcome = job(LocalBackend(), LocalShards((localize_shard(handle, parts),), job.task.info, ""))
+    outcome: TrialOutcome = job(LocalBackend(), LocalShards((localize_shard(handle, parts),), job.task.info, ""))
     freeze_modules()
     return outcome
 
 
 def localize_shard(handle: Handle, parts: Sequence[Any]) -> Handle:
     """Return a handle to this host's copy of a shard, writing missing files from the broadcast chunks."""
-    start, pieces = 0, list[Piece]()
+    start, pieces = 0, list[ShardFile]()
     for piece in (handle.train, handle.valid):
         count = -(-piece.bytes // PART_BYTES)
         if parts and piece.path:
@@ -142,7 +142,7 @@ def localize_shard(handle: Handle, parts: Sequence[Any]) -> Handle:
 def _write_chunks(path: str, parts: Iterable[Any]) -> None:
     """Write chunks to a file atomically, since other tasks on the host may be writing it too."""
     os.makedirs(os.path.dirname(path), exist_ok=True)
-    draft = aside(path)
+    draft = make_temporary_path(path)
     with open(draft, "wb") as f:
         for part in parts:
             f.write(part.read_once())

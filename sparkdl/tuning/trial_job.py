@@ -13,22 +13,22 @@ from typing import Any, NamedTuple
 
 from sparkdl._typing import Array
 from sparkdl.api.training.fit import train_task
-from sparkdl.api.training.resume import Start
+from sparkdl.api.training.resume import StartingPoint
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import Placement
 from sparkdl.data.spark.materialize import scratch_folder
 from sparkdl.errors import SparkdlError, TrainingError
 from sparkdl.storage.files import LocalFiles
-from sparkdl.strategies import Strategy, placement_for
-from sparkdl.train import BestModel, Callback, Checkpoints, Run, Task
-from sparkdl.train.callbacks.monitor import MonitorMode, direction
+from sparkdl.strategies import Strategy, build_placement
+from sparkdl.train import BestModel, Callback, Checkpoints, FitSpec, TrainState
+from sparkdl.train.callbacks.monitor import MonitorMode, improvement_sign
 
-__all__ = ["Outcome", "StateFiles", "TrialJob"]
+__all__ = ["StateFiles", "TrialJob", "TrialOutcome"]
 
 StateFiles = Mapping[str, bytes]  # the files of a checkpoint, by their names in its folder
 
 
-class Outcome(NamedTuple):
+class TrialOutcome(NamedTuple):
     """The result of one TrialJob. If the job failed, only `error` and `seconds` are set.
 
     Args:
@@ -58,7 +58,7 @@ class Outcome(NamedTuple):
     state: StateFiles | None = None
 
     @classmethod
-    def failed(cls, error: Exception) -> Outcome:
+    def failed(cls, error: Exception) -> TrialOutcome:
         """Create the outcome of a trial that raised `error`."""
         return cls(str(error) if isinstance(error, SparkdlError) else f"{type(error).__name__}: {error}")
 
@@ -81,7 +81,7 @@ class TrialJob:
         timeout_s: Time in seconds after which the trial fails.
     """
 
-    task: Task
+    task: FitSpec
     callbacks: Sequence[Callback]
     strategy: Strategy
     monitor: str
@@ -89,16 +89,16 @@ class TrialJob:
     share: float = 1.0
     state: StateFiles | None = None
     resumable: bool = False
-    start: Start = field(default_factory=lambda: Start({}))
+    start: StartingPoint = field(default_factory=lambda: StartingPoint({}))
     frozen: tuple[str, ...] = ()
     timeout_s: float = math.inf
 
     @property
     def placement(self) -> Callable[[int], Placement]:
         """The function that maps the number of workers to the assignment of rows to workers."""
-        return placement_for(self.strategy, self.task.training)
+        return build_placement(self.strategy, self.task.training)
 
-    def __call__(self, backend: Backend, shards: Shards, callbacks: Sequence[Callback] = ()) -> Outcome:
+    def __call__(self, backend: Backend, shards: Shards, callbacks: Sequence[Callback] = ()) -> TrialOutcome:
         """Train on the given shards. Errors are returned in the outcome instead of being raised."""
         started = time.monotonic()
         try:
@@ -107,9 +107,9 @@ class TrialJob:
             with tempfile.TemporaryDirectory(prefix="sparkdl-trial-", dir=scratch_folder("")) as folder:
                 return self._train(backend, shards, callbacks, folder)
         except Exception as e:  # a failed trial must not end the search
-            return Outcome.failed(e)._replace(seconds=time.monotonic() - started)
+            return TrialOutcome.failed(e)._replace(seconds=time.monotonic() - started)
 
-    def _train(self, backend: Backend, shards: Shards, callbacks: Sequence[Callback], folder: str) -> Outcome:
+    def _train(self, backend: Backend, shards: Shards, callbacks: Sequence[Callback], folder: str) -> TrialOutcome:
         started = time.monotonic()
         task, run, _ = self.start.begin(self.task, backend, None, self.frozen)
         saved = Checkpoints(LocalFiles(), folder, task.model.layout, every_epochs=None)
@@ -126,7 +126,7 @@ class TrialJob:
         model = train_task(task, run, self.strategy, shards, backend, all_callbacks, saved if self.resumable else None)
         values = model.history[self.monitor]
         score, best = self._find_best(values)
-        return Outcome(
+        return TrialOutcome(
             score=score,
             best=best,
             last=values[-1],
@@ -141,7 +141,7 @@ class TrialJob:
 
     def _find_best(self, values: Sequence[float]) -> tuple[float, int]:
         """Return the best metric value and its 1-based epoch. Raise TrainingError if all values are NaN."""
-        sign = direction(self.monitor, self.mode)
+        sign = improvement_sign(self.monitor, self.mode)
         candidates = [(sign * value, -epoch) for epoch, value in enumerate(values, 1) if not math.isnan(value)]
         if not candidates:
             raise TrainingError(f"{self.monitor} was NaN in every epoch")
@@ -155,7 +155,7 @@ class _StopAfter(Callback):
     def __init__(self, epochs: int) -> None:
         self.epochs = epochs
 
-    def epoch_end(self, run: Run, logs: Mapping[str, Any]) -> None:
+    def epoch_end(self, run: TrainState, logs: Mapping[str, Any]) -> None:
         if run.epoch >= self.epochs:
             run.stop("")
 
@@ -166,7 +166,7 @@ class _Deadline(Callback):
     def __init__(self, seconds: float) -> None:
         self.seconds, self.started = seconds, time.monotonic()
 
-    def step_end(self, run: Run, logs: Mapping[str, Any]) -> None:
+    def step_end(self, run: TrainState, logs: Mapping[str, Any]) -> None:
         if time.monotonic() - self.started > self.seconds:
             raise TrainingError(f"the trial took longer than {self.seconds:g} s (tune.timeout_s)")
 

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.training.resume import Start
+from sparkdl.api.training.resume import StartingPoint
 from sparkdl.backends import Slots
 from sparkdl.codec import NotSerializableError
 from sparkdl.config import SCHEMA, ModelConfig, TuneConfig
@@ -24,9 +24,9 @@ from sparkdl.nn import Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.codec import encode
 from sparkdl.samplers import Evolution, SearchProblem, Trial, Values
 from sparkdl.storage.tensors import unpack
-from sparkdl.strategies import Strategy, TreeAggregate, placement_for
-from sparkdl.train import History, Task
-from sparkdl.train.checkpoint.warm_start import WEIGHTS, fill
+from sparkdl.strategies import Strategy, TreeAggregate, build_placement
+from sparkdl.train import FitSpec, History
+from sparkdl.train.checkpoint.warm_start import WEIGHTS, copy_tensors_into
 from sparkdl.tuning.settings import TrialSettings
 from sparkdl.tuning.shard_cache import ShardCache
 from sparkdl.tuning.trial_job import StateFiles, TrialJob
@@ -52,7 +52,7 @@ class Trials:
     settings: TrialSettings
     tune: TuneConfig
     shard_cache: ShardCache
-    start: Start
+    start: StartingPoint
     free: Slots
     frozen: tuple[str, ...] = ()
 
@@ -70,7 +70,7 @@ class Trials:
         return "val_loss"
 
     @cached_property
-    def as_given(self) -> Task | None:
+    def as_given(self) -> FitSpec | None:
         """The baseline training task, or None if the network's builder needs values from the search space."""
         try:
             return self.task({})
@@ -105,7 +105,7 @@ class Trials:
         job = TrialJob(*fit, self.monitor, tune.mode, trial.share, state, trial.share < 1, **common)
         return self._build_spec(trial_settings), job
 
-    def task(self, values: Values) -> Task:
+    def task(self, values: Values) -> FitSpec:
         """Build the training task for the given values. Raise TypeError if a builder argument is missing."""
         trial_settings = self.settings.with_overrides(values)
         return trial_settings.fit_settings().task(self.info(trial_settings), 1)[0]
@@ -118,7 +118,7 @@ class Trials:
         """Rebuild a trial's trained model from its hyperparameters and saved files."""
         task = self.task(values)
         params = np.empty(task.model.layout.size, task.training.dtype)
-        fill(params, WEIGHTS, unpack(files[WEIGHTS]), task.model.layout)
+        copy_tensors_into(params, WEIGHTS, unpack(files[WEIGHTS]), task.model.layout)
         history = History.from_json(files[HISTORY].decode())
         updates = int(history[-1]["step"])
         return TrainedModel(task.model, params, task.info, task.metrics.metrics, history, updates=updates)
@@ -161,7 +161,7 @@ class Trials:
         return TreeAggregate() if workers == 1 else trial_settings.strategy.plan(workers, self.free)[0]
 
     def _placement(self, trial_settings: TrialSettings) -> Callable[[int], Placement]:
-        return placement_for(self._choose_strategy(trial_settings), trial_settings.training.settings)
+        return build_placement(self._choose_strategy(trial_settings), trial_settings.training.settings)
 
     def _count_operations(self, values: Values) -> float | None:
         try:
@@ -171,7 +171,7 @@ class Trials:
         return float(model.net.cost(model.in_shape).work)
 
 
-def _collect_sections(settings: TrialSettings, task: Task) -> dict[str, Any]:
+def _collect_sections(settings: TrialSettings, task: FitSpec) -> dict[str, Any]:
     """Return the effective object of each configuration section except [model]."""
     return {
         "data": settings.data,

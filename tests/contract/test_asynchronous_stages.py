@@ -21,7 +21,7 @@ from sparkdl.api import CheckpointPlan, TrainedModel
 from sparkdl.errors import ConfigError
 from sparkdl.optim import SGD, Adam, Clip
 from sparkdl.strategies import ModelParallel, TreeAggregate
-from sparkdl.strategies.model_parallel.schedule import idle_share
+from sparkdl.strategies.model_parallel.schedule import bubble_fraction
 from tests.support.reference import Array, blobs, lasting_threads
 
 pytestmark = pytest.mark.long
@@ -132,7 +132,7 @@ def test_the_pipeline_is_filled_once_an_epoch(stages: int, microbatches: int) ->
     for stage in range(stages):
         first = stages - 1 - stage
         assert made[stage] == ["forward"] * first + ["forward", "backward"] * (count - first) + ["backward"] * first
-    assert idle_share(stages, count) < idle_share(stages, microbatches) / 2
+    assert bubble_fraction(stages, count) < bubble_fraction(stages, microbatches) / 2
 
 
 @pytest.mark.parametrize("microbatches", [1, 4])

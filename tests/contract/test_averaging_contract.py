@@ -14,11 +14,11 @@ import pytest
 from sparkdl import nn
 from sparkdl.api import CheckpointPlan, TrainedModel, fit
 from sparkdl.comm.compress import OneBit, TopK
-from sparkdl.data import DataSpec, LabelMap, Plan, ShardReader, spool_local
+from sparkdl.data import BatchPlan, DataSpec, LabelMap, ShardReader, write_local_shards
 from sparkdl.errors import ConfigError
 from sparkdl.optim import BMUF, SGD, Adam, DiLoCo, Elastic, SlowMo
 from sparkdl.strategies import AllReduce, ModelAveraging
-from sparkdl.train import Callback, Run, Training
+from sparkdl.train import Callback, Training, TrainState
 from tests.catalogue import workers_of
 from tests.support.reference import Array, blobs, mlp, sgd_by_hand
 
@@ -47,8 +47,8 @@ def train(table: pa.Table, strategy: Any, workers: int = WORKERS, **settings: An
 def minibatches(table: pa.Table, folder: Path) -> list[list[tuple[Array, Array, Array]]]:
     """Return each worker's minibatches over all epochs."""
     per_worker = []
-    with spool_local(iter(table.to_batches()), SPEC, WORKERS, folder, labels=LABELS) as shards:
-        plan = Plan(table.num_rows, BATCH, 3)
+    with write_local_shards(iter(table.to_batches()), SPEC, WORKERS, folder, labels=LABELS) as shards:
+        plan = BatchPlan(table.num_rows, BATCH, 3)
         for handle in shards.handles:
             reader, start = ShardReader(handle, shards.info), shards.info.train_offset(handle.part)
             rows = []
@@ -160,7 +160,7 @@ class Interrupted(Callback):
     def __init__(self, after: int) -> None:
         self.after = after
 
-    def epoch_end(self, run: Run, logs: Any) -> None:
+    def epoch_end(self, run: TrainState, logs: Any) -> None:
         if run.epoch == self.after:
             run.stop("interrupted")
 

@@ -15,7 +15,7 @@ import pytest
 from sparkdl import nn, ops, optim
 from sparkdl._compat import list_public_names
 from sparkdl.nn import codec, zoo
-from sparkdl.nn.layer import kind_of
+from sparkdl.nn.layer import config_name_of
 from tests import catalogue
 from tests.catalogue import GOLDEN, golden_layers
 
@@ -87,7 +87,7 @@ def test_ids_are_unique(section: str) -> None:
 )
 def test_registries_are_complete(registry: dict[str, type], base: type) -> None:
     assert set(registry.values()) == public_classes(nn, base)
-    assert all(kind_of(cls) == kind for kind, cls in registry.items())
+    assert all(config_name_of(cls) == kind for kind, cls in registry.items())
 
 
 def test_initializers_are_registered() -> None:

@@ -29,7 +29,7 @@ from sparkdl.comm.collectives import (
     star_allreduce,
     tree_allreduce,
 )
-from sparkdl.comm.schedules import ALLREDUCE, HierarchicalSchedule, cuts
+from sparkdl.comm.schedules import ALLREDUCE, HierarchicalSchedule, chunk_bounds
 from sparkdl.comm.topology import Hosts
 from tests.catalogue import COLLECTIVES
 from tests.support.ranks import SOON_S, group
@@ -237,7 +237,7 @@ def test_reduce_scatter_and_allgather_give_the_expected_chunks(size):
         for count in lengths(size):
             uneven = (0, *[count * i * i // size**2 for i in range(1, size)], count)
             for bounds in (None, uneven):
-                a, b = (bounds or cuts(count, size))[t.rank : t.rank + 2]
+                a, b = (bounds or chunk_bounds(count, size))[t.rank : t.rank + 2]
                 for op in ("sum", "max"):
                     vec = values(t.rank, size, count, "float64")
                     own = reduce_scatter(t, vec, op, bounds)

@@ -22,7 +22,7 @@ def small_products(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use the compiled matmul kernel even for the catalogue's small matrices."""
     monkeypatch.setattr(products, "MIN_WORK", 0)
     monkeypatch.setattr(products, "MIN_TERMS", 1)
-    monkeypatch.setattr(products, "multiplies_alone", lambda: True)
+    monkeypatch.setattr(products, "is_blas_single_threaded", lambda: True)
 
 
 class Result(NamedTuple):

@@ -13,11 +13,11 @@ import pytest
 from sparkdl import nn
 from sparkdl.api import CheckpointPlan, TrainedModel, fit
 from sparkdl.comm.compress import DGC, OneBit, RandomK, TopK
-from sparkdl.data import DataSpec, Plan, ShardReader, spool_local
+from sparkdl.data import BatchPlan, DataSpec, ShardReader, write_local_shards
 from sparkdl.nn.losses.basic import ElementwiseLoss
 from sparkdl.optim import SGD
 from sparkdl.strategies import AllReduce, ModelAveraging, ParameterServer
-from sparkdl.train import Callback, Run, Training
+from sparkdl.train import Callback, Training, TrainState
 from tests.catalogue import COMPRESSORS
 from tests.support.reference import Array, blobs, mlp
 
@@ -63,8 +63,8 @@ def means(data: pa.Table, batch_size: int, workers: int, folder: Path, whole: bo
     """Sum the mean gradients of all minibatches, taken globally or per worker."""
     total = np.zeros(7 * OUTPUTS)
     parts = 1 if whole else workers
-    with spool_local(iter(data.to_batches()), SPEC, parts, folder) as shards:
-        plan = Plan(data.num_rows, batch_size, 3)
+    with write_local_shards(iter(data.to_batches()), SPEC, parts, folder) as shards:
+        plan = BatchPlan(data.num_rows, batch_size, 3)
         for handle in shards.handles:
             reader, start = ShardReader(handle, shards.info), shards.info.train_offset(handle.part)
             for epoch in range(EPOCHS):
@@ -80,7 +80,7 @@ class Memories(Callback):
 
     owed: Array
 
-    def end(self, run: Run) -> None:
+    def end(self, run: TrainState) -> None:
         rows = {name: a for name, a in run.strategy_state.items() if name.endswith("/residual")}
         self.owed = np.concatenate([rows[name].sum(axis=0) for name in sorted(rows)])
 

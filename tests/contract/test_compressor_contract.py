@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from sparkdl.comm import compress
-from sparkdl.comm.compress import Compressor, compressed_allreduce, generator_for
+from sparkdl.comm.compress import Compressor, compressed_allreduce, create_message_rng
 from tests.catalogue import COMPRESSORS, CompressorCase
 from tests.support.ranks import group, run
 
@@ -283,7 +283,7 @@ def test_result_is_the_sum_of_the_decoded_messages(case: CompressorCase, size: i
     for step in range(4):
         expected = np.zeros(COUNT)
         for rank in range(size):
-            c.add_into(expected, c.encode(gradient((step, rank)), states[rank], generator_for(c, 4, step, rank)))
+            c.add_into(expected, c.encode(gradient((step, rank)), states[rank], create_message_rng(c, 4, step, rank)))
         np.testing.assert_allclose(results[0][step], expected, rtol=1e-14, atol=1e-14)
 
 

@@ -17,7 +17,7 @@ from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.optim import Adam
 from sparkdl.strategies import AllReduce, ParameterServer
-from sparkdl.train import Callback, Run
+from sparkdl.train import Callback, TrainState
 from tests.support.reference import blobs, lasting_threads, mlp
 
 pytestmark = pytest.mark.long
@@ -64,7 +64,7 @@ class Losses(Callback):
     def __init__(self) -> None:
         self.seen: list[tuple[int, float]] = []
 
-    def step_end(self, run: Run, logs: Any) -> None:
+    def step_end(self, run: TrainState, logs: Any) -> None:
         self.seen.append((run.step, logs["loss"]))
 
 

@@ -13,7 +13,7 @@ from sparkdl import nn
 from sparkdl.nn.layout import Layout
 from sparkdl.optim import LAMB, SGD, Adam, Clip
 from sparkdl.strategies import AllReduce, ParameterServer
-from sparkdl.strategies.parameter_server.factors import FactorCodec, Factors, at_rows
+from sparkdl.strategies.parameter_server.factors import FactorCodec, GradientFactors, align_bounds_to_rows
 from sparkdl.train import Callback
 from tests.catalogue import LAYERS
 from tests.support.reference import blobs, mlp
@@ -70,7 +70,7 @@ def test_a_matrix_on_several_servers_is_cut_at_its_rows() -> None:
     layout = nn.Model(WIDE, nn.SoftmaxCrossEntropy(), (24,)).layout
     n = layout.num_trainable
     for servers in (2, 3, 5):
-        bounds = at_rows([n * r // servers for r in range(servers + 1)], layout)
+        bounds = align_bounds_to_rows([n * r // servers for r in range(servers + 1)], layout)
         assert (bounds[0], bounds[-1]) == (0, n)
         for at in bounds:
             inside = [s for s in layout.trainable_segments if s.start < at < s.stop]
@@ -168,11 +168,11 @@ def test_nonfinite_factors_are_skipped() -> None:
 # ---- the codec by itself
 
 
-def taken(rows: int, cuts: tuple[int, ...] = ()) -> tuple[Factors, np.ndarray, np.ndarray, np.ndarray]:
+def taken(rows: int, cuts: tuple[int, ...] = ()) -> tuple[GradientFactors, np.ndarray, np.ndarray, np.ndarray]:
     """Set up factoring for dense layers 20 -> 30 -> 3, with the given server shard boundaries."""
     layout = nn.Model(mlp(30, 3), nn.SoftmaxCrossEntropy(), (20,)).layout
     n = layout.num_trainable
-    factors = Factors(layout, (0, *cuts, n))
+    factors = GradientFactors(layout, (0, *cuts, n))
     rng, vec = np.random.default_rng(1), np.zeros(n)
     vec[600:] = rng.standard_normal(n - 600)
     factors.begin(vec)
@@ -235,7 +235,7 @@ def test_layer_forms_the_product_if_the_hook_declines(case: Any) -> None:
 
     grads = []
     for hook in (None, outer, lambda g, x, dy: False):
-        ctx = nn.Ctx(train=True, rng=np.random.default_rng(0), exchange=nn.Exchange(outer=hook))
+        ctx = nn.Ctx(train=True, rng=np.random.default_rng(0), exchange=nn.CommunicationHooks(outer=hook))
         y, cache = case.layer.forward(layout.tree(params), x, ctx)
         grad = np.zeros(layout.size)
         case.layer.backward(layout.tree(params), cache, np.ones_like(y), layout.tree(grad), ctx)

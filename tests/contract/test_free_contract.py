@@ -21,7 +21,7 @@ from sparkdl.data import DataSpec
 from sparkdl.errors import TrainingError
 from sparkdl.optim import SGD, Adam
 from sparkdl.strategies import Gossip, Hogwild, ParameterServer, TreeAggregate
-from sparkdl.train import Callback, Run, Training
+from sparkdl.train import Callback, Training, TrainState
 from tests.catalogue import FREE, StrategyCase
 from tests.support.reference import blobs, lasting_threads, mlp
 
@@ -46,7 +46,7 @@ class StopAt(Callback):
     def __init__(self, step: int) -> None:
         self.step = step
 
-    def step_end(self, run: Run, logs: Any) -> None:
+    def step_end(self, run: TrainState, logs: Any) -> None:
         if run.step >= self.step:
             run.stop("interrupted")
 

@@ -8,7 +8,7 @@ import pytest
 from sparkdl import nn
 from sparkdl._typing import Array
 from sparkdl.nn import Ctx, Layout, ParamSpec
-from sparkdl.nn.gradients import add, add_product, fresh, get_accumulator, zero_untouched
+from sparkdl.nn.gradients import add, add_product, get_accumulator, wrap_accumulators, zero_untouched
 from tests.catalogue import LAYERS, LayerCase
 
 
@@ -23,7 +23,7 @@ def test_uninitialized_memory_does_not_affect_gradients(case: LayerCase) -> None
     results = []
     for start in (0.0, np.nan):
         vec = np.full(layout.size, start)
-        g = fresh(layout.tree(vec)) if np.isnan(start) else layout.tree(vec)
+        g = wrap_accumulators(layout.tree(vec)) if np.isnan(start) else layout.tree(vec)
         _, cache = case.layer.forward(layout.tree(params), x, Ctx(train=True, rng=np.random.default_rng(3)))
         case.layer.backward(layout.tree(params), cache, dy, g, Ctx(train=True))
         zero_untouched(g)
@@ -36,7 +36,7 @@ def test_accumulator_overwrites_first_then_adds() -> None:
     a, b = rng.standard_normal((3, 5)), rng.standard_normal((5, 2))
     layout = Layout({name: ParamSpec((1, 3, 2), nn.Zeros()) for name in ("twice", "product", "first", "never")})
     vec = np.full(layout.size, np.nan)
-    g = fresh(layout.tree(vec))
+    g = wrap_accumulators(layout.tree(vec))
     for _ in range(2):
         add(get_accumulator(g, "twice"), (a @ b)[None])
         add_product(get_accumulator(g, "product"), a, b)

@@ -25,7 +25,7 @@ from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.errors import TrainingError
 from sparkdl.optim import LAMB, SGD, Adam, Clip, Cosine, OnPlateau, Optimizer, SlowMo
 from sparkdl.strategies import AllReduce, Gossip, Hogwild, ModelAveraging, PeerStrategy, Strategy, TreeAggregate
-from sparkdl.train import BestModel, Callback, EarlyStopping, Run, Step, StopAtValue, TimeBudget, Training
+from sparkdl.train import BestModel, Callback, EarlyStopping, Step, StopAtValue, TimeBudget, Training, TrainState
 from tests.catalogue import OPTIMIZERS, OptimizerCase
 from tests.support.callbacks import Does
 from tests.support.ranks import group, on_ranks
@@ -187,7 +187,7 @@ class TestShardedOptimizer:
 
 def test_skipped_local_updates_are_summed_over_the_ranks() -> None:
     class Skips(Callback):
-        def epoch_end(self, run: Run, logs: Any) -> None:
+        def epoch_end(self, run: TrainState, logs: Any) -> None:
             totals.append(run.skipped)
 
     totals: list[int] = []
@@ -230,10 +230,10 @@ class TestRankAgreement:
                 self.seen: list[tuple[int, int, float]] = []
                 self.epochs: list[int] = []
 
-            def step_end(self, run: Run, logs: Any) -> None:
+            def step_end(self, run: TrainState, logs: Any) -> None:
                 self.seen.append((run.step, run.step_in_epoch, logs["loss"]))
 
-            def epoch_end(self, run: Run, logs: Any) -> None:
+            def epoch_end(self, run: TrainState, logs: Any) -> None:
                 self.epochs.append(run.step)
 
         table, direct, tree = blobs(80), Watch(), Watch()
@@ -305,7 +305,7 @@ class Interrupted(Callback):
     def __init__(self, after: int) -> None:
         self.after = after
 
-    def step_end(self, run: Run, logs: Any) -> None:
+    def step_end(self, run: TrainState, logs: Any) -> None:
         if run.step >= self.after:
             run.stop("interrupted")
 

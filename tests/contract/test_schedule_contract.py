@@ -37,9 +37,9 @@ def test_factor_is_a_pure_function(case: ScheduleCase) -> None:
 def test_state_is_json_and_tracks_the_monitored_metric(case: ScheduleCase) -> None:
     state = case.schedule.init()
     for figure in (0.5, math.nan, 0.7, 0.9, math.inf):
-        case.schedule.observe(state, {str(case.schedule.watches): figure, "other": 1.0})
+        case.schedule.observe(state, {str(case.schedule.monitored_metric): figure, "other": 1.0})
         assert json.loads(json.dumps(state, allow_nan=False)) == state
-    assert (state != case.schedule.init()) == (case.schedule.watches is not None)
+    assert (state != case.schedule.init()) == (case.schedule.monitored_metric is not None)
 
 
 @each_schedule

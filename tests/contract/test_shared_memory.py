@@ -21,8 +21,8 @@ from sparkdl.comm import (
 )
 from sparkdl.comm import arena_allreduce as shared_module
 from sparkdl.comm import rendezvous as rendezvous_module
-from sparkdl.comm.arena_allreduce import SharedMemoryAllreduce, arenas, is_short, zeros
-from sparkdl.comm.chooser import Choice
+from sparkdl.comm.arena_allreduce import SharedMemoryAllreduce, group_ranks_by_arena, is_small_vector, zeros
+from sparkdl.comm.chooser import AlgorithmChoice
 from sparkdl.comm.transport import memory_sharing as sharing_module
 from sparkdl.comm.transport.arena import COPIED
 from tests.support.ranks import group, held, nothing_kept, run
@@ -80,7 +80,7 @@ def test_result_is_exact_for_every_dtype_op_and_length(size, small_slots):
 @pytest.mark.parametrize("size", [2, 3, 5])
 def test_short_and_long_vectors_use_the_same_reduction_order(size):
     """In slots of the usual size, on both sides of what counts as short."""
-    limit = next(count for count in range(1, MIB) if not is_short(size, 8 * count))
+    limit = next(count for count in range(1, MIB) if not is_small_vector(size, 8 * count))
     for count in (limit - 1, limit):
         rows = inputs(size, count, "float64")
 
@@ -128,7 +128,7 @@ def test_consecutive_allreduces_do_not_overwrite_each_other(small_slots):
 @pytest.mark.parametrize("op", ["sum", "max"])
 def test_shared_vectors_are_reduced_in_place(size, op, small_slots):
     def work(t):
-        reducer = AllReducer(t, table=[Choice(1 << 62, "star", 1 << 19)])
+        reducer = AllReducer(t, table=[AlgorithmChoice(1 << 62, "star", 1 << 19)])
         whole = reducer.zeros(30_001, np.float32)
         assert not whole.any()
         arena = t.arena
@@ -185,9 +185,9 @@ def test_allreduce_spans_several_hosts(layout, monkeypatch, small_slots):
     size = len(layout)
 
     def work(t):
-        members = arenas(t).members
+        members = group_ranks_by_arena(t).members
         assert sorted(map(len, members)) == sorted(layout.count(host) for host in set(layout))
-        assert len({t.hosts[rank] for rank in arenas(t).host_of(t.rank)}) == 1
+        assert len({t.hosts[rank] for rank in group_ranks_by_arena(t).host_of(t.rank)}) == 1
         common = zeros(t, 20_000, np.dtype(np.float64))
         for count in (0, 1, size - 1, size, 1000, 20_000):
             for vec in (np.zeros(count), common[:count]):
@@ -206,7 +206,7 @@ def test_allreduce_falls_back_to_messages_if_mapping_fails(monkeypatch):
     monkeypatch.setattr(sharing_module, "_map", lambda *_: None)
 
     def work(t):
-        assert arenas(t).members == ((0,), (1,), (2,))
+        assert group_ranks_by_arena(t).members == ((0,), (1,), (2,))
         vec = np.full(1000, t.rank + 1.0)
         shared_allreduce(t, vec)
         assert (vec == 6).all()

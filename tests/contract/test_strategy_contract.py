@@ -15,7 +15,7 @@ import pytest
 import sparkdl.strategies
 from sparkdl import nn
 from sparkdl.api import TrainedModel, fit
-from sparkdl.data import DataSpec, LabelMap, Plan, ShardReader, spool_local
+from sparkdl.data import BatchPlan, DataSpec, LabelMap, ShardReader, write_local_shards
 from sparkdl.optim import SGD
 from sparkdl.train import Training
 from tests.catalogue import FREE, FULL_BATCH, RELAXED, STRATEGIES, StrategyCase
@@ -44,9 +44,9 @@ def train(case: StrategyCase, table: pa.Table, workers: int, dtype: str = "float
 
 def minibatches(table: pa.Table, model: TrainedModel, folder: Path, epochs: int = EPOCHS) -> list[tuple[Array, ...]]:
     """Read each global minibatch from a single shard that holds all rows."""
-    with spool_local(iter(table.to_batches()), model.data.spec, 1, folder, labels=LABELS) as shards:
+    with write_local_shards(iter(table.to_batches()), model.data.spec, 1, folder, labels=LABELS) as shards:
         reader = ShardReader(shards.handles[0], shards.info)
-        plan = Plan(table.num_rows, BATCH, 3)
+        plan = BatchPlan(table.num_rows, BATCH, 3)
         collected = []
         for epoch in range(epochs):
             for index in plan.batches(0, table.num_rows, epoch):

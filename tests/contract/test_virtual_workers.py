@@ -18,9 +18,9 @@ from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.optim import Adam
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, ModelParallel, Strategy, TreeAggregate
-from sparkdl.train import Callback, Run, Training
-from sparkdl.train.deterministic.batched_pass import JointPass
-from sparkdl.train.deterministic.tree_sum import TreeSum, roots
+from sparkdl.train import Callback, Training, TrainState
+from sparkdl.train.deterministic.batched_pass import BatchedPass
+from sparkdl.train.deterministic.tree_sum import TreeSum, find_covered_subtrees
 from tests.support.reference import Array, blobs, mlp, tolerance
 
 SPEC = DataSpec(features=("features",), label="label", valid_fraction=0.25)
@@ -107,7 +107,7 @@ IMAGE_NET = nn.Sequential(
 @pytest.mark.parametrize("freeze", [(), ("conv2d_1/*", "dense_7/W")], ids=["all", "frozen"])
 def test_batched_layers_are_batch_invariant(dtype: str, freeze: tuple[str, ...]) -> None:
     """The last minibatch has no rows for some virtual workers."""
-    assert JointPass.pays(nn.Model(IMAGE_NET, nn.SoftmaxCrossEntropy(), (24,)), dtype) is enabled(dtype)
+    assert BatchedPass.is_worthwhile(nn.Model(IMAGE_NET, nn.SoftmaxCrossEntropy(), (24,)), dtype) is enabled(dtype)
     table, training = blobs(100, width=24), {"epochs": 2, "dtype": dtype}
     models = [train(AllReduce(), n, IMAGE_NET, table, training=training, freeze=freeze) for n in (1, 3, 8)]
     for model in models[1:]:
@@ -150,7 +150,7 @@ def test_fewer_rows_than_virtual_workers() -> None:
 class Interrupted(Callback):
     """Ends a fit as Ctrl-C does, after some updates."""
 
-    def step_end(self, run: Run, logs: Any) -> None:
+    def step_end(self, run: TrainState, logs: Any) -> None:
         if run.step >= 6:
             run.stop("interrupted")
 
@@ -196,7 +196,7 @@ def test_tree_sum_is_independent_of_partition_and_order(count: int) -> None:
         cuts = sorted({0, count, *rng.integers(0, count + 1, holders - 1).tolist()})
         held = [range(a, b) for a, b in itertools.pairwise(cuts)]
         parts = [TreeSum(count, {(0, i): (terms[i].copy(),) for i in rng.permutation(own).tolist()}) for own in held]
-        assert [sorted(part.found) for part in parts] == [roots(count, own) for own in held]
+        assert [sorted(part.found) for part in parts] == [find_covered_subtrees(count, own) for own in held]
         total = TreeSum(count)
         for i in rng.permutation(len(parts)):
             total.merge(parts[i])

@@ -58,7 +58,7 @@ def train(data: Any, net: Any = NET, epochs: int = 2, **options: Any) -> sparkdl
     return sparkdl.fit(data, net, SPEC, optimizer=optim.Adam(0.01), training=training, **options)
 
 
-def search(data: Any, **options: Any) -> tuning.Search:
+def search(data: Any, **options: Any) -> tuning.SearchResult:
     """Run a grid search with two trials."""
     training, space = sparkdl.Training(epochs=1, batch_size=128, seed=3), {"optimizer.lr": [0.001, 0.01]}
     return tuning.search(data, NET, SPEC, space, sampler=tuning.GridSearch(), training=training, **options)

@@ -17,12 +17,12 @@ from sparkdl.nn import Ctx, Layout
 from sparkdl.nn.onnx import Imported, from_onnx
 from sparkdl.nn.onnx.read import CONVERTERS
 
-__all__ = ["assert_outputs_match", "claimed", "outputs", "refusals"]
+__all__ = ["assert_outputs_match", "collect_supported_cases", "list_import_errors", "outputs"]
 
 SEQUENCES = {"GRU", "LSTM", "RNN"}  # their batch axis is axis 1
 
 
-def claimed(without: Collection[str] = ()) -> list[Any]:
+def collect_supported_cases(without: Collection[str] = ()) -> list[Any]:
     """Collect the cases of all supported operators, except those in the ONNX test modules `without`."""
     import onnx.backend.test.case.node as cases
 
@@ -42,7 +42,7 @@ def outputs(got: Imported, x: Array) -> Array:
     return y
 
 
-def refusals(case: Any) -> list[str]:
+def list_import_errors(case: Any) -> list[str]:
     """Return the import errors of a case, or [] if some import succeeds. Assert that all outputs are correct.
 
     The case is tried with and without a batch axis, and with later inputs as weights or as graph inputs.

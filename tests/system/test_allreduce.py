@@ -34,7 +34,7 @@ from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.nn.zoo import cnn
 from sparkdl.optim import SGD, Adam, Cosine
 from sparkdl.strategies import AllReduce
-from sparkdl.train import Callback, Run, Training
+from sparkdl.train import Callback, Training, TrainState
 from sparkdl.versions import create_dataframe
 from tests.support.reference import blobs, mlp, tolerance
 from tests.support.spark_processes import environment
@@ -254,7 +254,7 @@ def test_callback_job_without_a_slot_fails_the_fit(df: DataFrame, monkeypatch: p
     """The workers hold both slots until the callback returns."""
 
     class Counts(Callback):
-        def epoch_end(self, run: Run, logs: Any) -> None:
+        def epoch_end(self, run: TrainState, logs: Any) -> None:
             df.count()
 
     monkeypatch.setattr(blocked_jobs, "WAIT_S", 2.0)
@@ -270,10 +270,10 @@ def test_deadlock_between_callbacks_of_two_fits_is_broken(df: DataFrame, monkeyp
     both = threading.Barrier(2, timeout=120)
 
     class Counts(Callback):
-        def begin(self, run: Run) -> None:
+        def begin(self, run: TrainState) -> None:
             self.met = False
 
-        def epoch_end(self, run: Run, logs: Any) -> None:
+        def epoch_end(self, run: TrainState, logs: Any) -> None:
             if not self.met:
                 self.met = True
                 both.wait()
@@ -301,7 +301,7 @@ def test_a_fit_may_wait_for_the_slots_of_another(
     holds, waits = threading.Event(), threading.Event()
 
     class Holds(Callback):
-        def epoch_end(self, run: Run, logs: Any) -> None:
+        def epoch_end(self, run: TrainState, logs: Any) -> None:
             holds.set()
             waits.wait(120)
             time.sleep(1 if len(run.history) > 1 else 4)  # far longer than a callback's job may wait
@@ -323,7 +323,7 @@ def test_a_fit_may_wait_for_the_slots_of_another(
 @pytest.mark.versions
 def test_missing_shard_is_rebuilt(df: DataFrame, undisturbed: TrainedModel, caplog: pytest.LogCaptureFixture) -> None:
     class Deletes(Callback):
-        def begin(self, run: Run) -> None:
+        def begin(self, run: TrainState) -> None:
             scratch = Path(str(df.sparkSession.sparkContext.getConf().get("spark.local.dir")))
             next(scratch.rglob("shard-*")).unlink()
 
@@ -348,7 +348,7 @@ def test_lost_shards_are_rebuilt_before_the_restart(
     class Forgets(Callback):
         """Drops the cached shard handles, as the loss of an executor would."""
 
-        def epoch_end(self, run: Run, logs: Any) -> None:
+        def epoch_end(self, run: TrainState, logs: Any) -> None:
             for rdd in dict(df.sparkSession.sparkContext._jsc.getPersistentRDDs()).values():
                 level = rdd.getStorageLevel()
                 rdd.unpersist(True)
@@ -449,7 +449,7 @@ def test_restart_resumes_from_a_mid_epoch_checkpoint(
 class Interrupted(Callback):
     """Ends a fit as Ctrl-C does, after some updates."""
 
-    def step_end(self, run: Run, logs: Any) -> None:
+    def step_end(self, run: TrainState, logs: Any) -> None:
         if run.step >= 2:
             run.stop("interrupted")
 
@@ -469,7 +469,7 @@ def test_interrupted_fit_resumes_to_identical_weights(
 class Raises(Callback):
     """Fails after the first reported step."""
 
-    def step_end(self, run: Run, logs: Any) -> None:
+    def step_end(self, run: TrainState, logs: Any) -> None:
         raise ZeroDivisionError("mine")
 
 

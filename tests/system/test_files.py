@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 import pytest
 
 import sparkdl
-from sparkdl.backends.spark.hadoop_fs import HadoopFiles, files_for, spark_path
+from sparkdl.backends.spark.hadoop_fs import HadoopFiles, get_session_filesystem, spark_path
 from sparkdl.errors import ConfigError
 from sparkdl.storage.arrow_fs import ArrowFiles
-from sparkdl.storage.files import Files, LocalFiles, NoFileError, aside
+from sparkdl.storage.files import Files, LocalFiles, NoFileError, make_temporary_path
 from sparkdl.storage.filesystems import open_files
 from sparkdl.storage.folders import publish_folder
 from sparkdl.storage.records import read_json, write_json
@@ -181,9 +181,9 @@ def test_failed_publish_keeps_the_old_folder(tmp_path: Path, operation: str, at:
 
 
 def test_temporary_path_is_a_unique_hidden_sibling() -> None:
-    assert aside("s3a://bucket/models/a/").startswith("s3a://bucket/models/.a.")
-    assert aside("a").startswith(".a.")
-    assert aside("a") != aside("a")
+    assert make_temporary_path("s3a://bucket/models/a/").startswith("s3a://bucket/models/.a.")
+    assert make_temporary_path("a").startswith(".a.")
+    assert make_temporary_path("a") != make_temporary_path("a")
 
 
 def test_local_files_reject_urls() -> None:
@@ -209,10 +209,12 @@ def test_deleting_a_link_keeps_what_it_points_to(tmp_path: Path) -> None:
 
 
 def test_files_for_uses_hadoop_only_for_remote_paths(spark: Any) -> None:
-    assert isinstance(files_for("/a/b"), LocalFiles)
-    assert isinstance(files_for("/a/b", spark), LocalFiles)  # the default file system of these tests is the disk
-    assert isinstance(files_for("file:/a/b", spark), LocalFiles)
-    assert isinstance(files_for("hdfs://host/a", spark), HadoopFiles)
+    assert isinstance(get_session_filesystem("/a/b"), LocalFiles)
+    assert isinstance(
+        get_session_filesystem("/a/b", spark), LocalFiles
+    )  # the default file system of these tests is the disk
+    assert isinstance(get_session_filesystem("file:/a/b", spark), LocalFiles)
+    assert isinstance(get_session_filesystem("hdfs://host/a", spark), HadoopFiles)
 
 
 def test_open_files_rejects_unknown_schemes() -> None:

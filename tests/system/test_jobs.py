@@ -159,7 +159,7 @@ def test_interrupted_job_resumes_from_its_checkpoint(tmp_path: Path) -> None:
 def test_ctrl_c_stops_worker_processes_after_the_current_step(tmp_path: Path) -> None:
     """Every process receives the signal, but only the driver acts on it."""
     sets = ["training.epochs=100000", "checkpoint.every_epochs=100000", f"checkpoint.folder={tmp_path}/checkpoints"]
-    sets += ['training.master="processes"', "training.workers=2", f"output.model={tmp_path}/model"]
+    sets += ['training.backend="processes"', "training.workers=2", f"output.model={tmp_path}/model"]
     arguments = [part for s in sets for part in ("--set", s)]
     job, conf = ROOT / "jobs/train.py", ROOT / "conf/digits-allreduce.toml"
     interrupt([sys.executable, str(job), str(conf), *arguments], tmp_path, r"epoch +([2-9]|\d\d+)[ /]")
@@ -189,7 +189,7 @@ def test_ctrl_c_during_allreduce_checkpoints_the_last_epoch(tmp_path: Path) -> N
 
 def test_search_resumes_after_ctrl_c(tmp_path: Path) -> None:
     """Runs without Spark to save its startup time."""
-    sets = ["training.epochs=1", "training.master=threads", "tune.slots=1", "tune.space.model.hidden=[8]"]
+    sets = ["training.epochs=1", "training.backend=threads", "tune.slots=1", "tune.space.model.hidden=[8]"]
     sets += ['tune.sampler={ name = "random", trials = 9 }', f"tune.folder={tmp_path}/search", "model.hidden=8"]
     arguments = [part for s in [*sets, f"output.model={tmp_path}/model"] for part in ("--set", s)]
     command = [sys.executable, str(ROOT / "jobs/tune.py"), str(ROOT / "conf/income-tune.toml"), *arguments]

@@ -15,7 +15,7 @@ from sparkdl import nn
 from sparkdl.backends import Slots
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.data import Placement
-from sparkdl.data.spark.materialize import spool
+from sparkdl.data.spark.materialize import write_shards
 from sparkdl.errors import TrainingError
 from sparkdl.optim import SGD, Adam
 from sparkdl.strategies import (
@@ -28,7 +28,7 @@ from sparkdl.strategies import (
     TreeAggregate,
 )
 from sparkdl.strategies import peer as peers_module
-from sparkdl.train import Callback, Run
+from sparkdl.train import Callback, TrainState
 from sparkdl.versions import create_dataframe
 from tests.catalogue import FREE, RELAXED, STRATEGIES, StrategyCase
 from tests.support.reference import blobs
@@ -69,7 +69,7 @@ def test_automatic_pipeline_depth_follows_the_memory_limit(df: DataFrame) -> Non
 
 def test_shards_of_dedicated_servers_stay_empty(df: DataFrame) -> None:
     """Also where shards are written anew, or more of them."""
-    with spool(df, SPEC, Placement.of(3, idle=1)) as shards:
+    with write_shards(df, SPEC, Placement.of(3, idle=1)) as shards:
         counts = [h.train.rows for h in shards.handles]
         assert (counts[0], sum(shards.info.train_counts)) == (0, sum(counts))
         assert min(counts[1:]) > 0
@@ -136,7 +136,7 @@ class Count(Callback):
 
     epochs = 0
 
-    def epoch_end(self, run: Run, record: Any) -> None:
+    def epoch_end(self, run: TrainState, record: Any) -> None:
         self.epochs = run.epoch
 
 

@@ -28,7 +28,7 @@ from sparkdl.data import DataSpec
 from sparkdl.errors import TrainingError
 from sparkdl.optim import Adam
 from sparkdl.strategies import AllReduce, ModelParallel, PeerStrategy
-from sparkdl.train import Callback, Run, Training
+from sparkdl.train import Callback, Training, TrainState
 from tests.support.ranks import SOON_S
 from tests.support.reference import blobs, mlp
 
@@ -43,7 +43,7 @@ class AtEpoch(Callback):
     def __init__(self, epoch: int, act: Callable[[], object]) -> None:
         self.epoch, self.act, self.at = epoch, act, 0.0
 
-    def epoch_end(self, run: Run, logs: Any) -> None:
+    def epoch_end(self, run: TrainState, logs: Any) -> None:
         if run.epoch == self.epoch and not self.at:
             self.at = time.monotonic()
             self.act()

@@ -17,7 +17,7 @@ from pyspark.sql import functions as F
 
 import sparkdl
 from sparkdl import DataSpec, TrainedModel, Training
-from sparkdl.backends.spark.broadcast import share_once
+from sparkdl.backends.spark.broadcast import broadcast_cached
 from sparkdl.data import Category
 from sparkdl.errors import DataError
 from sparkdl.nn import Dense, ReLU, Sequential
@@ -198,8 +198,8 @@ def test_missing_custom_module_is_reported(
 def test_executors_map_one_file_of_weights(spark: SparkSession) -> None:
     """Equal values are broadcast once, and workers memory-map the same file."""
     weights = {"w": np.arange(100_000.0)}
-    shared = share_once(spark, weights)
-    assert share_once(spark, {"w": np.arange(100_000.0)}) is shared
+    shared = broadcast_cached(spark, weights)
+    assert broadcast_cached(spark, {"w": np.arange(100_000.0)}) is shared
 
     def where(_: int) -> tuple[float, str]:
         w = shared.value["w"]

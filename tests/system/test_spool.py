@@ -18,9 +18,9 @@ from pyspark.ml.linalg import Vectors, VectorUDT
 from pyspark.sql import functions as F
 from pyspark.sql.types import ArrayType, DoubleType, IntegerType, StringType, StructField, StructType
 
-from sparkdl.data import DataSpec, LabelMap, Plan, Shard, ShardReader, packed_rows, resolve, spool_local
+from sparkdl.data import BatchPlan, DataSpec, LabelMap, Shard, ShardReader, pack_features, resolve, write_local_shards
 from sparkdl.data.spark.columns import _numbers_by_hash
-from sparkdl.data.spark.materialize import packing_of, readable, spool
+from sparkdl.data.spark.materialize import resolve_packing, summarize_error, write_shards
 from sparkdl.errors import ConfigError, DataError, TrainingError
 
 SPEC = DataSpec(("x",), "y", shape=(3,), valid_fraction=0.2)
@@ -89,7 +89,10 @@ SPECS = {
 @pytest.mark.parametrize("name", SPECS)
 def test_spark_and_local_give_the_same_rows_in_the_same_order(spark, path, tmp_path, name):
     spec = SPECS[name]
-    with spool(spark.read.parquet(path), spec, 3) as far, spool_local(table().to_batches(), spec, 3, tmp_path) as near:
+    with (
+        write_shards(spark.read.parquet(path), spec, 3) as far,
+        write_local_shards(table().to_batches(), spec, 3, tmp_path) as near,
+    ):
         assert content(far) == content(near)
         assert far.info.train_rows + far.info.valid_rows == 400
         assert far.info.to_json() == near.info.to_json()
@@ -101,14 +104,14 @@ def test_spark_and_local_give_the_same_rows_in_the_same_order(spark, path, tmp_p
 def test_rows_and_numbers_do_not_depend_on_partitions(spark, path, tmp_path, parts, layout):
     df = spark.read.parquet(path)
     df = {"as it lies": df, "one partition": df.coalesce(1), "shuffled": df.repartition(7, "w")}[layout]
-    with spool(df, SPEC, parts) as far, spool_local(table().to_batches(), SPEC, 1, tmp_path) as near:
+    with write_shards(df, SPEC, parts) as far, write_local_shards(table().to_batches(), SPEC, 1, tmp_path) as near:
         assert content(far) == content(near)
         assert [h.part for h in far.handles] == list(range(parts))
 
 
 def test_jobs_over_the_handles_see_the_global_batches(spark, path, tmp_path):
-    with spool(spark.read.parquet(path), SPEC, 3) as shards:
-        info, plan = shards.info, Plan(shards.info.train_rows, 50, 7)
+    with write_shards(spark.read.parquet(path), SPEC, 3) as shards:
+        info, plan = shards.info, BatchPlan(shards.info.train_rows, 50, 7)
         assert [h.part for h in shards.kept.rdd.collect()] == [0, 1, 2]
         assert shards.kept.rdd.is_cached
 
@@ -118,7 +121,7 @@ def test_jobs_over_the_handles_see_the_global_batches(spark, path, tmp_path):
             return reader.train_batch(plan.batches(start, start + reader.train_rows, 0)[step])[0].tolist()
 
         got = [row for rows in shards.kept.rdd.map(batch).collect() for row in rows]
-    with spool_local(table().to_batches(), SPEC, 1, tmp_path) as near:
+    with write_local_shards(table().to_batches(), SPEC, 1, tmp_path) as near:
         reader = ShardReader(near.handles[0], near.info)
         expected = reader.train_batch(plan.batches(0, plan.rows, 0)[2])[0].tolist()
     assert len(got) == 50
@@ -141,19 +144,19 @@ def test_dense_and_sparse_vectors_give_equal_shards(spark):
     ]
     seen = []
     for rows in kinds:
-        with spool(vectors(spark, rows), DataSpec(("x",), "y"), 2) as shards:
+        with write_shards(vectors(spark, rows), DataSpec(("x",), "y"), 2) as shards:
             seen.append(content(shards))
             assert shards.info.shape == (3,)
     assert seen[0] == seen[1] == seen[2]
     assert sorted(seen[0][0][1]) == sorted(dense)
     with pytest.raises(DataError, match="column 'x': null in 1"):
-        spool(vectors(spark, [*kinds[0], None]), DataSpec(("x",), "y"), 2)
+        write_shards(vectors(spark, [*kinds[0], None]), DataSpec(("x",), "y"), 2)
 
 
 @pytest.mark.versions
 def test_partitions_may_outnumber_rows(spark):
     df = spark.createDataFrame([(1.0, 0), (2.0, 1), (3.0, 0)], "x double, y int").repartition(5)
-    with spool(df, DataSpec(("x",), "y"), 5) as shards:
+    with write_shards(df, DataSpec(("x",), "y"), 5) as shards:
         assert sum(shards.info.train_counts) == 3
         assert len(shards.handles) == 5
         assert shards.kept.rdd.map(lambda h: h.train.rows).sum() == 3
@@ -163,26 +166,26 @@ def test_partitions_may_outnumber_rows(spark):
 def test_a_second_data_frame_is_held_out(spark, path):
     df = spark.read.parquet(path).select("x", "y")
     other = df.limit(30).selectExpr("y", "cast(x as array<float>) as x")  # other order, other type
-    with spool(df, DataSpec(("x",), "y"), 2, valid_df=other) as shards:
+    with write_shards(df, DataSpec(("x",), "y"), 2, valid_df=other) as shards:
         assert (shards.info.train_rows, shards.info.valid_rows) == (400, 30)
     with pytest.raises(ConfigError, match=r"cannot be combined with data\.valid_fraction"):
-        spool(df, SPEC, 2, valid_df=other)
+        write_shards(df, SPEC, 2, valid_df=other)
     with pytest.raises(DataError, match="column 'y' is string in the validation data"):
-        spool(df, DataSpec(("x",), "y"), 2, valid_df=other.selectExpr("x", "cast(y as string) as y"))
+        write_shards(df, DataSpec(("x",), "y"), 2, valid_df=other.selectExpr("x", "cast(y as string) as y"))
 
 
 def test_labels_of_a_model_are_kept(spark, path):
     df = spark.read.parquet(path)
-    with spool(df.filter("y < 2"), SPEC, 2, labels=LabelMap((0, 1, 2))) as shards:
+    with write_shards(df.filter("y < 2"), SPEC, 2, labels=LabelMap((0, 1, 2))) as shards:
         assert shards.info.labels == LabelMap((0, 1, 2))
     with pytest.raises(DataError, match="label 2 is not one of the 2 classes 0, 1"):
-        spool(df, SPEC, 2, labels=LabelMap((0, 1)))
+        write_shards(df, SPEC, 2, labels=LabelMap((0, 1)))
 
 
 @pytest.mark.versions
 def test_column_names_may_contain_special_characters(spark):
     df = spark.createDataFrame([(1.0, 0), (2.0, 1)], "`petal.length (cm)` double, `la``bel` int")
-    with spool(df, DataSpec(("petal.length (cm)",), "la`bel"), 1) as shards:
+    with write_shards(df, DataSpec(("petal.length (cm)",), "la`bel"), 1) as shards:
         assert shards.info.train_rows == 2
 
 
@@ -202,7 +205,7 @@ def scratch_files(spark):
 
 def test_shards_are_written_to_scratch_space_and_deleted(spark, path):
     df = spark.read.parquet(path)
-    with spool(df, SPEC, 2) as shards:
+    with write_shards(df, SPEC, 2) as shards:
         assert len(files(shards)) == 4
         assert all(os.path.exists(p) for p in files(shards))
         assert any(p in files(shards)[0] for p in scratch_files(spark))
@@ -221,7 +224,7 @@ def persisted(spark):
 def test_fits_in_quick_succession_leave_nothing(spark, path):
     df, before = spark.read.parquet(path), persisted(spark)
     for _ in range(3):
-        spool(df, SPEC, 2).delete()
+        write_shards(df, SPEC, 2).delete()
     assert scratch_files(spark) == []
     assert persisted(spark) <= before
     # Reused workers exclude their loaded modules from garbage collection.
@@ -249,7 +252,7 @@ def test_invalid_data_raises_and_leaves_no_files(spark, name):
     df = spark.createDataFrame(rows, SCHEMA).repartition(2)
     spec, before = DataSpec(**({"features": ("x",), "label": "y"} | options)), persisted(spark)
     with pytest.raises(DataError, match=words) as caught:
-        spool(df, spec, 2)
+        write_shards(df, spec, 2)
     assert "Traceback" not in str(caught.value)
     assert scratch_files(spark) == []
     assert persisted(spark) <= before
@@ -260,10 +263,10 @@ def test_unsupported_column_types_are_named(spark):
         "id % 2 as y", "double(id) as x", "timestamp_seconds(id) as t", "make_interval(id) as i", "null as n"
     )
     with pytest.raises(DataError, match="column 'i' has type interval, which Spark cannot convert to Arrow"):
-        spool(df, DataSpec(("i",), "y"), 1)
+        write_shards(df, DataSpec(("i",), "y"), 1)
     with pytest.raises(DataError, match="column 'n' holds nothing but nulls"):
-        spool(df, DataSpec(("x",), "n"), 1)
-    with spool(df, DataSpec(("x",), "y", key=("t",)), 1) as shards:
+        write_shards(df, DataSpec(("x",), "n"), 1)
+    with write_shards(df, DataSpec(("x",), "y", key=("t",)), 1) as shards:
         assert shards.info.train_rows == 6
 
 
@@ -271,9 +274,9 @@ def test_strings_are_rejected_as_arrays_or_regression_targets(spark):
     schema = StructType([StructField("x", StringType()), StructField("y", StringType())])
     df = spark.createDataFrame([("a", "b")], schema)
     with pytest.raises(DataError, match=r"column 'x' has type string, but data\.shape applies only to numeric arrays"):
-        spool(df, DataSpec(("x",), "y", shape=(1,)), 1)
+        write_shards(df, DataSpec(("x",), "y", shape=(1,)), 1)
     with pytest.raises(DataError, match=r"a regression target must be numeric"):
-        spool(df.selectExpr("1.0 as x", "y"), DataSpec(("x",), "y", target="values"), 1)
+        write_shards(df.selectExpr("1.0 as x", "y"), DataSpec(("x",), "y", target="values"), 1)
 
 
 @pytest.mark.parametrize(("policy", "rows"), [("skip", 3), ("keep", 5)])
@@ -281,7 +284,7 @@ def test_handle_invalid_controls_which_rows_remain(spark, caplog, policy, rows):
     df = spark.createDataFrame([*ROWS, ([1.0, math.nan, None], 0), (None, 1)], SCHEMA)
     with (
         caplog.at_level(logging.WARNING),
-        spool(df, DataSpec(("x",), "y", shape=(3,), handle_invalid=policy), 2) as shards,
+        write_shards(df, DataSpec(("x",), "y", shape=(3,), handle_invalid=policy), 2) as shards,
     ):
         x = np.array(content(shards)[0][1])
         assert x.shape == (rows, 3)
@@ -296,7 +299,7 @@ def test_a_damaged_parquet_file_is_named(spark, tmp_path):
     damaged[4:4000] = bytes(3996)
     (tmp_path / "bad.parquet").write_bytes(damaged)
     with pytest.raises(DataError, match=r"bad\.parquet cannot be read") as caught:
-        spool(spark.read.parquet(str(tmp_path)), SPEC, 2)
+        write_shards(spark.read.parquet(str(tmp_path)), SPEC, 2)
     assert "\tat " not in str(caught.value)
     assert scratch_files(spark) == []
 
@@ -304,7 +307,7 @@ def test_a_damaged_parquet_file_is_named(spark, tmp_path):
 def test_query_errors_are_readable(spark):
     df = spark.range(4).selectExpr("1 / (id - 2) as x", "id as y")
     with pytest.raises(DataError, match="Division by zero"):
-        spool(df, DataSpec(("x",), "y"), 1)
+        write_shards(df, DataSpec(("x",), "y"), 1)
 
     def broken(batches):
         yield from batches
@@ -314,7 +317,7 @@ def test_query_errors_are_readable(spark):
     with pytest.raises(
         TrainingError, match="Spark could not prepare the data: the user's function fell over"
     ) as caught:
-        spool(df, DataSpec(("x",), "y"), 1)
+        write_shards(df, DataSpec(("x",), "y"), 1)
     assert "\n" not in str(caught.value)
 
 
@@ -326,22 +329,22 @@ def test_readable_finds_the_cause(spark):
         "    raise ValueError(message)\nsparkdl.errors.DataError: column 'x' is bad:\nsecond line\n\n"
         "\tat org.apache.spark.api.python.BasePythonRunner.handle(PythonRunner.scala:1)\n\nDriver stacktrace:\n\tat b.c"
     )
-    assert readable(RuntimeError(python)) == "column 'x' is bad:\nsecond line"
+    assert summarize_error(RuntimeError(python)) == "column 'x' is bad:\nsecond line"
     java = (
         "An error occurred while calling o1.collect.\n: org.apache.spark.SparkException: Job aborted\n\tat a.b\n"
         "Caused by: java.lang.IllegalStateException: outer\n\tat a.b\n"
         "Caused by: java.io.IOException: No space left\n\tat a.b"
     )
-    assert readable(RuntimeError(java)) == "No space left"
+    assert summarize_error(RuntimeError(java)) == "No space left"
     full = (
         "Job aborted due to stage failure: Task 1 in stage 6.0 failed 1 times, most recent failure: Lost task 1.0 in "
         "stage 6.0 (TID 11) (10.0.0.7 executor 3): java.io.IOException: No space left on device\n\tat java.base/java.io"
     )
     assert re.match(
         r"no space is left on the scratch disk of 10\.0\.0\.7, .* in spark\.local\.dir \(now /.*\)\.$",
-        readable(RuntimeError(full)),
+        summarize_error(RuntimeError(full)),
     )
-    assert readable(RuntimeError("plain")) == "plain"
+    assert summarize_error(RuntimeError("plain")) == "plain"
 
 
 @pytest.mark.parametrize(
@@ -353,7 +356,7 @@ def test_missing_executor_module_gives_install_advice(module, remedy):
         "An exception was thrown from the Python worker:\nTraceback (most recent call last):\n"
         f"  File \"serializers.py\", line 473, in loads\nModuleNotFoundError: No module named '{module}'"
     )
-    actual = readable(RuntimeError(text))
+    actual = summarize_error(RuntimeError(text))
     assert actual.startswith(f"No module named '{module}' on an executor")
     assert remedy in actual
     assert "PYSPARK_PYTHON" in actual
@@ -361,11 +364,11 @@ def test_missing_executor_module_gives_install_advice(module, remedy):
 
 def test_scoring_in_spark_packs_the_same_features(spark, path):
     df = spark.read.parquet(path).select("small")
-    packing = packing_of(df, DataSpec(("small",), shape=(2, 2)))
+    packing = resolve_packing(df, DataSpec(("small",), shape=(2, 2)))
 
     def total(batches):
         for b in batches:
-            x, usable = packed_rows(b, packing)
+            x, usable = pack_features(b, packing)
             yield pa.RecordBatch.from_pydict({"rows": [int(usable.sum())], "total": [int(x.sum())]})
 
     got = df.mapInArrow(total, "rows long, total long").toPandas().sum()
@@ -378,7 +381,7 @@ def test_scoring_in_spark_packs_the_same_features(spark, path):
 def test_mnist_is_ingested_completely(spark, shared_data: Path):
     df = spark.read.parquet(str(shared_data / "mnist" / "test.parquet"))
     spec = DataSpec(("features",), "label", shape=(28, 28, 1), scale=1 / 255)
-    with spool(df, spec, 2) as shards:
+    with write_shards(df, spec, 2) as shards:
         assert shards.info.train_rows == 10_000
         assert shards.info.labels == LabelMap(tuple(range(10)))
         share = np.array(shards.info.train_counts) / 10_000

@@ -15,10 +15,10 @@ import pytest
 from pyspark.sql import SparkSession
 
 import sparkdl
-from sparkdl.api.sources import spooled
+from sparkdl.api.sources import materialize_shards
 from sparkdl.api.training.presets import TabularRecipe
 from sparkdl.cli import job
-from sparkdl.cli.predicting import read_for
+from sparkdl.cli.predicting import read_for_model
 from sparkdl.config import from_dict, load
 from sparkdl.data import Categories, Category, DataSpec, Number, Sequence
 from sparkdl.errors import DataError
@@ -63,7 +63,7 @@ def test_spark_and_local_encoding_and_predictions_match(spark: SparkSession) -> 
     frame = create_dataframe(spark, table)  # type: ignore[arg-type,type-var]
     recipe, settings = TabularRecipe({"hidden": 8, "members": 2, "dim": 4}), {"strategy": AllReduce(), "workers": 2}
     model = sparkdl.fit(table, recipe, SPEC, training=Training(epochs=1), **settings)  # type: ignore[arg-type]
-    with spooled(frame.repartition(3), recipe.spec(SPEC, False), workers=2) as (_, shards):
+    with materialize_shards(frame.repartition(3), recipe.spec(SPEC, False), workers=2) as (_, shards):
         assert shards.info.preprocess.to_json() == model.data.preprocess.to_json()
         assert shards.info.checksum == model.data.checksum
     scored = model.transform(frame).toPandas()
@@ -104,12 +104,12 @@ def test_missing_markers_keep_csv_columns_numeric(spark: SparkSession, tmp_path:
     data = {"train": path, "features": ["x", "code", "whole"], "label": "y", "handle_invalid": "skip"}
     model = {"name": "tabular", "hidden": 8}
     config = from_dict({"data": data, "model": model, "loss": "mse", "training": {"epochs": 1, "workers": 1}})
-    rows, _, _ = job.sources(config.data, spark)
+    rows, _, _ = job.open_splits(config.data, spark)
     assert dict(rows.dtypes) == {"x": "double", "code": "int", "whole": "int", "y": "int"}
     assert rows.where("x IS NULL").count() == 7
     actual, alone = (job.train(config, session).model for session in (spark, None))
     assert actual.data.preprocess.to_json() == alone.data.preprocess.to_json()
-    assert actual.evaluate(read_for(actual.data, spark, path)) == pytest.approx(actual.evaluate(path), rel=1e-4)
+    assert actual.evaluate(read_for_model(actual.data, spark, path)) == pytest.approx(actual.evaluate(path), rel=1e-4)
 
 
 def test_identifiers_beyond_64_bits_stay_text(spark: SparkSession, tmp_path: Path) -> None:
@@ -117,7 +117,7 @@ def test_identifiers_beyond_64_bits_stay_text(spark: SparkSession, tmp_path: Pat
     path, first = str(tmp_path / "rows.csv"), 12345678901234567890123
     Path(path).write_text("\n".join(["id,y", *(f"{first + i},{i}" for i in range(9)), "NA,1"]))
     config = from_dict({"data": {"train": path, "features": ["id"], "label": "y"}, "model": {"name": "tabular"}})
-    rows, _, _ = job.sources(config.data, spark)
+    rows, _, _ = job.open_splits(config.data, spark)
     assert dict(rows.dtypes)["id"] == "string"
 
 

@@ -64,7 +64,7 @@ def test_new_columns_are_null_for_skipped_rows(spark, monkeypatch, force_pandas)
 def test_commands_train_and_explain_multilabel_models(tmp_path, monkeypatch, capsys, labels):
     monkeypatch.chdir(tmp_path)
     ROWS.to_parquet(path := tmp_path / "rows.parquet")
-    options = "--features x,size,shop --output model --set training.epochs=1 --set training.master=threads"
+    options = "--features x,size,shop --output model --set training.epochs=1 --set training.backend=threads"
     assert train.run(train.parse_args(f"--data {path} --test {path} {labels} {options}".split())) == 0
     assert "accuracy/big" in capsys.readouterr().out
     options = "--top-k 1 --attributions --target up --baseline x=2"

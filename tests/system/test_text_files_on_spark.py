@@ -10,7 +10,7 @@ import pytest
 from pyspark.sql import functions as F
 
 import sparkdl
-from sparkdl.api.sources import spooled
+from sparkdl.api.sources import materialize_shards
 from sparkdl.cli.predicting import Output, write
 from sparkdl.data import DataSpec, read_path
 from sparkdl.data.io.zones import to_wall_clock
@@ -77,8 +77,8 @@ def test_errors_match_those_without_spark(session, tmp_path, name):
 def test_reader_choices_and_shards_match_those_without_spark(spark, tmp_path):
     (tmp_path / "a.csv").write_bytes(VARIANTS["german.csv"])
     with (
-        spooled(read_files(spark, tmp_path, spec=SPEC), SPEC, workers=1) as (_, on_spark),
-        spooled(tmp_path, SPEC, workers=1) as (_, local),
+        materialize_shards(read_files(spark, tmp_path, spec=SPEC), SPEC, workers=1) as (_, on_spark),
+        materialize_shards(tmp_path, SPEC, workers=1) as (_, local),
     ):
         assert on_spark.info.to_json() == local.info.to_json()
         assert local.info.detected["columns"]["amount"] == "decimal-comma"

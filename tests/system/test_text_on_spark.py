@@ -10,7 +10,7 @@ from pyspark.ml.feature import HashingTF, Tokenizer
 from pyspark.ml.linalg import Vectors
 
 import sparkdl
-from sparkdl.api.sources import spooled
+from sparkdl.api.sources import materialize_shards
 from sparkdl.config import from_dict
 from sparkdl.data import SparseVector, Text
 from sparkdl.lake import retrain
@@ -40,7 +40,7 @@ def test_hashing_tf_vectors_stay_sparse(spark):
     model = NeuralNetworkClassifier(labelCol="intent", maxIter=3, numWorkers=1).fit(df).trained
     assert model.data.preprocess.kinds == {"features": SparseVector(1 << 18)}
     assert model.transform(df).where("prediction = intent").count() > 0.9 * df.count()
-    with spooled(df, model.data.spec, workers=1) as (_, shards):
+    with materialize_shards(df, model.data.spec, workers=1) as (_, shards):
         assert shards.handles[0].train.bytes < 200 * shards.info.train_rows
 
 

@@ -38,7 +38,7 @@ from sparkdl.errors import ConfigError, DataError, ModelFormatError, TrainingErr
 from sparkdl.nn.zoo import cnn
 from sparkdl.optim import SGD, Adam, Cosine
 from sparkdl.strategies import TreeAggregate
-from sparkdl.train import Callback, EarlyStopping, Run, Training
+from sparkdl.train import Callback, EarlyStopping, Training, TrainState
 from sparkdl.versions import create_dataframe
 from tests.support.reference import blobs, mlp, tolerance
 
@@ -97,7 +97,7 @@ class Interrupted(Callback):
     def __init__(self, after: int) -> None:
         self.after = after
 
-    def step_end(self, run: Run, logs: Any) -> None:
+    def step_end(self, run: TrainState, logs: Any) -> None:
         if run.step == self.after:
             run.stop("interrupted")
 
@@ -195,7 +195,7 @@ def test_hung_worker_is_replaced(
 class Raises(Callback):
     """Fails after the first update."""
 
-    def step_end(self, run: Run, logs: Any) -> None:
+    def step_end(self, run: TrainState, logs: Any) -> None:
         raise TrainingError("stop here")
 
 
@@ -316,7 +316,7 @@ class LosesShards(Callback):
     def __init__(self, spark: SparkSession) -> None:
         self.scratch = Path(str(spark.sparkContext.getConf().get("spark.local.dir")))
 
-    def epoch_end(self, run: Run, logs: Any) -> None:
+    def epoch_end(self, run: TrainState, logs: Any) -> None:
         if run.epoch == 1:
             files = list(self.scratch.rglob("shard-*"))
             assert files

@@ -9,13 +9,13 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.api.inference.inputs import read_features
-from sparkdl.api.inference.scoring import Outputs, Scorer
+from sparkdl.api.inference.scoring import OutputColumns, Scorer
 from sparkdl.api.sources import is_spark_frame
 from sparkdl.errors import ConfigError
 from sparkdl.fields import check_choice
 from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.nn.transforms.features import remove_head
-from sparkdl.storage.tensors import under
+from sparkdl.storage.tensors import select_prefix
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
@@ -28,7 +28,7 @@ __all__ = ["embed", "get_encoder"]
 def embed(scorer: Scorer, data: Any, column: str, output_types: str) -> DataFrame | Array:
     """Score `data` with the network's output layer removed. See `TrainedModel.embed`."""
     check_choice("embed", "output_types", output_types, ("ml", "plain"))
-    outputs = Outputs(column, "", plain_types=output_types == "plain")
+    outputs = OutputColumns(column, "", plain_types=output_types == "plain")
     extractor = Scorer(*remove_head(scorer.model, scorer.params), replace(scorer.data, labels=None), outputs)
     if is_spark_frame(data):
         from sparkdl.api.inference.spark import transform
@@ -51,4 +51,6 @@ def get_encoder(scorer: Scorer, column: str | None) -> Encoder:
     if column not in tuned:
         return encoders[column]
     prefix = list(find_encoders(model.net, model.in_shape))[tuned.index(column)]
-    return encoders[column].with_weights(under(prefix, {**model.layout.views(scorer.params), **model.layout.constants}))
+    return encoders[column].with_weights(
+        select_prefix(prefix, {**model.layout.views(scorer.params), **model.layout.constants})
+    )

@@ -10,7 +10,7 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.data import DataInfo, Number, Preprocess, TableEncoder
 from sparkdl.data.tabular.column_types import Time
-from sparkdl.data.tabular.features import ROUNDS, CategoryFeature, Feature, NumberFeature, StepsFeature, TimeFeature
+from sparkdl.data.tabular.features import ROUNDS, CategoryFeature, Feature, NumberFeature, SequenceFeature, TimeFeature
 from sparkdl.data.tabular.vocabulary import FIRST, MISSING, UNSEEN
 from sparkdl.nn import (
     BinaryCrossEntropy,
@@ -94,7 +94,7 @@ def _choose_dtypes(data: DataInfo, requested: str) -> dict[str, str]:
     dtypes, lossy = dict.fromkeys(names, "float32"), dict[str, bool]()
     if isinstance(preprocess, TableEncoder):
         dtypes |= {f.column.name: "int64" for f in preprocess.features if isinstance(f, CategoryFeature)}
-        numeric = (f for f in preprocess.features if isinstance(f, NumberFeature | StepsFeature))
+        numeric = (f for f in preprocess.features if isinstance(f, NumberFeature | SequenceFeature))
         lossy = {feature.column.name: _needs_float64(feature) for feature in numeric}
     else:
         mean, std = (
@@ -107,7 +107,7 @@ def _choose_dtypes(data: DataInfo, requested: str) -> dict[str, str]:
     }
 
 
-def _needs_float64(feature: NumberFeature | StepsFeature) -> bool:
+def _needs_float64(feature: NumberFeature | SequenceFeature) -> bool:
     scale = getattr(feature.column.kind, "scale", "standard")
     if isinstance(feature, NumberFeature) and scale in ("bins", "quantile"):
         rounding = _float32_step(feature.knots[1:]) / np.diff(feature.knots)
@@ -143,7 +143,7 @@ def _emit_feature(w: Writer, feature: Feature, dtype: str) -> Value:
     name, part = feature.column.name, feature.part
     if isinstance(feature, NumberFeature):
         return _cast(w, _NumericColumn(w, name, (1,), dtype).encode_number(feature), dtype, "float32")
-    if isinstance(feature, StepsFeature):
+    if isinstance(feature, SequenceFeature):
         return _cast(w, _NumericColumn(w, name, (part.shape[0], 1), dtype).encode_sequence(feature), dtype, "float32")
     return w.input(name, part.shape, ELEMENT_TYPES[dtype])  # the caller encodes categories and times
 
@@ -156,7 +156,7 @@ class _NumericColumn:
         self.x = w.input(name, shape, ELEMENT_TYPES[dtype])
         self.missing = self._apply("IsNaN", self.x)
 
-    def encode_sequence(self, feature: StepsFeature) -> Value:
+    def encode_sequence(self, feature: SequenceFeature) -> Value:
         """Emit [standardized value, 1] for each step, and [0, 0] for missing steps."""
         present = _cast(self.w, self._apply("Not", self.missing), "bool", self.dtype)
         return self.w.concatenate([self._fill(self._standardize(self.x, feature), 0.0), present])
@@ -184,7 +184,7 @@ class _NumericColumn:
         fraction = self._apply("Clip", self._apply("Div", self._apply("Sub", x, lower), width), 0.0, 1.0)
         return self._apply("Add", base, self._apply("Mul", fraction, rise))
 
-    def _standardize(self, x: Value, feature: NumberFeature | StepsFeature) -> Value:
+    def _standardize(self, x: Value, feature: NumberFeature | SequenceFeature) -> Value:
         return self._apply("Div", self._apply("Sub", x, feature.mean), feature.std)
 
     def _fill(self, x: Value, value: float) -> Value:

@@ -14,22 +14,22 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array, Label, Shape
-from sparkdl.data import DataInfo, DataSpec, LabelMap, TableEncoder, packed_rows, resolve
-from sparkdl.data.shards.pack import LabelledRows, labelled_rows
+from sparkdl.data import DataInfo, DataSpec, LabelMap, TableEncoder, pack_features, resolve
+from sparkdl.data.shards.pack import LabelledRows, pack_labeled_rows
 from sparkdl.data.tabular.features import CategoryFeature
 from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs
-from sparkdl.nn import Model, plain_loss
+from sparkdl.nn import Model, unwrap_loss
 from sparkdl.nn.losses.regression import Quantile
-from sparkdl.train.step.allocator import USUAL, hold
+from sparkdl.train.step.allocator import USUAL, retain_freed_memory
 from sparkdl.train.step.threads import Threads, cores
 from sparkdl.versions import from_arrow_schema
 
 if TYPE_CHECKING:
     from pyspark.sql.types import StructType
 
-__all__ = ["Outputs", "Scorer", "log_unseen_categories"]
+__all__ = ["OutputColumns", "Scorer", "log_unseen_categories"]
 
 log = logging.getLogger(__name__)
 
@@ -55,7 +55,7 @@ class SupportsExplain(Protocol):
 
 
 @dataclass(frozen=True)
-class Outputs:
+class OutputColumns:
     """Names and formats of the output columns. A column with an empty name is omitted.
 
     Attributes:
@@ -108,7 +108,7 @@ class Scorer:
     model: Model
     params: Array
     data: DataInfo
-    outputs: Outputs = field(default_factory=Outputs)
+    outputs: OutputColumns = field(default_factory=OutputColumns)
 
     @property
     def probabilistic(self) -> bool:
@@ -130,7 +130,7 @@ class Scorer:
     @property
     def targets(self) -> tuple[Label, ...]:
         """The quantile levels, tags or label columns that the predictions stand for. Empty for other models."""
-        spec, loss = self.data.spec, plain_loss(self.model.loss)
+        spec, loss = self.data.spec, unwrap_loss(self.model.loss)
         if isinstance(loss, Quantile):
             return loss.levels
         one_each = self.prediction_shape == (len(spec.label_columns),) != (1,)
@@ -271,7 +271,9 @@ class Scorer:
 
         `spec` defaults to the model's evaluation spec. `start` is the number of the first row in error messages.
         """
-        return labelled_rows(batch, self.data.checked(resolve(spec or self.data.evaluation_spec, batch.schema)), start)
+        return pack_labeled_rows(
+            batch, self.data.match_columns(resolve(spec or self.data.evaluation_spec, batch.schema)), start
+        )
 
     def forward(self, x: Array) -> Array:
         """Preprocess packed features and return the network outputs (N, *out_shape)."""
@@ -285,9 +287,9 @@ class Scorer:
         """For each chunk, yield the network inputs of its valid rows, their mask, and whether it ends a batch."""
         unseen, rows, step = Counter[str](), 0, self.chunk_rows
         for batch in batches:
-            packing = self.data.checked(resolve(self.data.scoring_spec, batch.schema))
+            packing = self.data.match_columns(resolve(self.data.scoring_spec, batch.schema))
             for start in range(0, max(batch.num_rows, 1), step):
-                packed, valid = packed_rows(batch.slice(start, step), packing, rows)
+                packed, valid = pack_features(batch.slice(start, step), packing, rows)
                 x = self.data.preprocess(packed) if len(packed) else np.empty((0, *self.data.shape), self.params.dtype)
                 unseen.update({name: int(mask.sum()) for name, mask in self.find_unseen(x).items()})
                 rows += len(valid)
@@ -385,7 +387,7 @@ def log_unseen_categories(counts: dict[str, int], rows: int) -> None:
 @cache
 def _get_threads() -> Threads:
     """Return the process's scoring thread pool, and let the allocator reuse memory between batches."""
-    hold(USUAL)
+    retain_freed_memory(USUAL)
     return Threads(cores())
 
 

@@ -20,8 +20,8 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import MAX_EXACT_INTEGER, log_unseen_categories
-from sparkdl.data import DataInfo, Number, TableEncoder, packed_rows, resolve
-from sparkdl.data.schema import Packing
+from sparkdl.data import DataInfo, Number, TableEncoder, pack_features, resolve
+from sparkdl.data.schema import PackingSpec
 from sparkdl.data.tabular.column_types import Category
 from sparkdl.data.tabular.features import CategoryFeature, Feature, NumberFeature, TimeFeature
 from sparkdl.data.tabular.vocabulary import UNSEEN
@@ -72,7 +72,7 @@ class ColumnEncoder:
         self._feature, self._name = feature, feature.column.name
         spec = replace(info.spec, features=(self._name,), columns={}, entries={}, text=(), handle_invalid="error")
         self._info = replace(info, spec=spec, preprocess=TableEncoder((feature,)))
-        self._packings: dict[pa.DataType, Packing] = {}
+        self._packings: dict[pa.DataType, PackingSpec] = {}
         self._cache: dict[tuple[type, Any], list[float]] = {}  # the type is part of the key, because True == 1
 
     def encode_batch(self, values: Sequence[Any]) -> Array:
@@ -80,8 +80,8 @@ class ColumnEncoder:
         column = pa.array(values, from_pandas=True)
         batch = pa.record_batch([column], [self._name])
         if column.type not in self._packings:
-            self._packings[column.type] = self._info.checked(resolve(self._info.scoring_spec, batch.schema))
-        return self._info.preprocess(packed_rows(batch, self._packings[column.type])[0])
+            self._packings[column.type] = self._info.match_columns(resolve(self._info.scoring_spec, batch.schema))
+        return self._info.preprocess(pack_features(batch, self._packings[column.type])[0])
 
     def specialize(self) -> Callable[[Any], Sequence[float]]:
         """Return the fastest function that encodes one value of this feature."""

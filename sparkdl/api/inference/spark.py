@@ -18,11 +18,11 @@ from pyspark.sql import types as T
 
 from sparkdl.api.inference.arrow_function import create_udf, has_arrow_udf
 from sparkdl.api.inference.scoring import CHUNK_BYTES, Scorer
-from sparkdl.backends.spark.broadcast import SharedValue, share_once
+from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
 from sparkdl.data import DataInfo
 from sparkdl.data.schema import check_columns
-from sparkdl.data.spark.columns import Groups, grouped, named_column, restored
-from sparkdl.data.spark.materialize import freeze_modules, packing_of
+from sparkdl.data.spark.columns import Groups, bundle_columns, quote_column, unbundle_columns
+from sparkdl.data.spark.materialize import freeze_modules, resolve_packing
 from sparkdl.data.spark.vector_metadata import check_attributes
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import for_inference
@@ -48,7 +48,7 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
     spec = scorer.data.scoring_spec
     sources = _find_sources(df, spec.read_columns, renamed)
     # Check the schema on the driver, where the error is easier to read than in a failed task.
-    scorer.data.checked(packing_of(select_inputs(df, scorer.data, spec.read_columns, renamed), spec))
+    scorer.data.match_columns(resolve_packing(select_inputs(df, scorer.data, spec.read_columns, renamed), spec))
     if not outputs:
         return df
     arguments, to_batch = _plan_arguments(df, sources, scorer.data)
@@ -91,7 +91,7 @@ def select_inputs(
     """Return a DataFrame in which the columns `names` are spelled as in training, and check their ML attributes."""
     sources = _find_sources(df, names, renamed)
     if any(name != source for name, source in sources.items()):
-        df = df.select(*(named_column(source).alias(name) for name, source in sources.items()))
+        df = df.select(*(quote_column(source).alias(name) for name, source in sources.items()))
     check_attributes(df, info, names)
     return df
 
@@ -104,7 +104,7 @@ def create_scoring_udf(
     `to_batch` converts the UDF's Arrow arguments to a batch of named feature columns.
     """
     model, params = for_inference(scorer.model, scorer.params)
-    shared, outputs = share_once(spark, Scorer(model, params, scorer.data)), scorer.outputs
+    shared, outputs = broadcast_cached(spark, Scorer(model, params, scorer.data)), scorer.outputs
     split = _prepare_split_output(spark, scorer)
 
     def score(arguments: Iterator[tuple[pa.Array, ...]]) -> Iterator[pa.Array]:
@@ -152,7 +152,7 @@ def _plan_arguments(
     if not has_arrow_udf():
         categorical = {part.name for part in getattr(info.shape, "parts", ()) if part.size}
         for name, source in sources.items():
-            column, dtype = named_column(source), df.schema[source].dataType.simpleString()
+            column, dtype = quote_column(source), df.schema[source].dataType.simpleString()
             if dtype == "timestamp":
                 zone = str(df.sparkSession.conf.get("spark.sql.session.timeZone"))
                 as_text[name] = F.unix_micros(column).cast("string"), [pa.int64(), pa.timestamp("us", zone)]
@@ -161,7 +161,7 @@ def _plan_arguments(
             elif name in categorical and dtype == "array<bigint>":
                 as_text[name] = column.cast("array<string>"), [pa.list_(pa.int64())]
     names = [name for name in sources if name not in as_text]
-    arguments, groups = grouped(df, [sources[name] for name in names])
+    arguments, groups = bundle_columns(df, [sources[name] for name in names])
     casts: list[list[pa.DataType]] = [[] for _ in arguments]
     for name, (column, types) in as_text.items():
         groups += ((len(names),),)
@@ -178,7 +178,7 @@ def _rebuild_batch(
     for i, types in enumerate(casts):
         for dtype in types:
             columns[i] = columns[i].cast(dtype)
-    return restored(pa.RecordBatch.from_arrays(columns, [f"c{i}" for i in range(len(columns))]), names, groups)
+    return unbundle_columns(pa.RecordBatch.from_arrays(columns, [f"c{i}" for i in range(len(columns))]), names, groups)
 
 
 def _load_scorer(shared: SharedValue[Scorer]) -> Scorer:

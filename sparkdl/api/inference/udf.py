@@ -11,7 +11,7 @@ import pyarrow as pa
 from pyspark.sql import Column, SparkSession
 
 from sparkdl.api.inference.arrow_function import has_arrow_udf
-from sparkdl.api.inference.scoring import Outputs, Scorer
+from sparkdl.api.inference.scoring import OutputColumns, Scorer
 from sparkdl.api.inference.session_zone import list_zoned_columns, restore_session_zone
 from sparkdl.api.inference.spark import create_scoring_udf, is_case_sensitive, match_names
 from sparkdl.data.io.arrow import is_image, is_vector
@@ -25,12 +25,12 @@ def create_sql_function(scorer: Scorer, wanted: Sequence[str]) -> Callable[..., 
     spark = SparkSession.getActiveSession()
     if spark is None:
         raise ConfigError("predict_udf requires an active Spark session. Create one first.")
-    available = replace(scorer, outputs=Outputs(raw="raw", unseen="unseen")).schema.names
+    available = replace(scorer, outputs=OutputColumns(raw="raw", unseen="unseen")).schema.names
     for name in wanted:
         if name not in available:
             raise ConfigError(f"predict_udf outputs must be among {', '.join(map(repr, available))}; got {name!r}.")
     selected: dict[str, Any] = {name: name if name in wanted else "" for name in available}
-    scorer = replace(scorer, outputs=Outputs(**selected))
+    scorer = replace(scorer, outputs=OutputColumns(**selected))
     names, case_sensitive = scorer.data.scoring_spec.read_columns, is_case_sensitive(spark)
     zoned = [] if has_arrow_udf() else list_zoned_columns(scorer.data)
     zone = str(spark.conf.get("spark.sql.session.timeZone"))

@@ -22,13 +22,13 @@ from sparkdl.train.metrics.base import ratio
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-__all__ = ["Calibration", "Level", "ThresholdRow", "compute_calibration"]
+__all__ = ["Calibration", "CalibrationBin", "ThresholdRow", "compute_calibration"]
 
 BINS = 1000  # histogram bins, which resolve thresholds to three decimals
 DEFAULT_THRESHOLDS = tuple(i / 20 for i in range(1, 20))
 
 
-class Level(NamedTuple):
+class CalibrationBin(NamedTuple):
     """One bin of a calibration curve: mean predicted probability, observed positive rate and weighted row count."""
 
     predicted: float
@@ -62,7 +62,7 @@ class Calibration:
     label: Label
     counts: Array
 
-    def curve(self, levels: int = 10) -> list[Level]:
+    def curve(self, levels: int = 10) -> list[CalibrationBin]:
         """Compute the calibration curve.
 
         Args:
@@ -74,7 +74,7 @@ class Calibration:
         starts = np.arange(levels) * BINS // levels
         negatives, positives, sums = np.add.reduceat(self.counts, starts, axis=1)
         bins = zip(negatives + positives, positives, sums, strict=True)
-        return [Level(ratio(total, n), ratio(hits, n), float(n)) for n, hits, total in bins if n > 0]
+        return [CalibrationBin(ratio(total, n), ratio(hits, n), float(n)) for n, hits, total in bins if n > 0]
 
     def thresholds(self, values: Sequence[float] = DEFAULT_THRESHOLDS) -> list[ThresholdRow]:
         """Compute precision, recall, F1 and the predicted positive rate at decision thresholds.
@@ -108,7 +108,7 @@ class Calibration:
     def __repr__(self) -> str:
         curve = [(f"{p:.3f}", f"{observed:.3f}", f"{rows:,.0f}") for p, observed, rows in self.curve()]
         thresholds = [(f"{row[0]:.2f}", *map(_format_cell, row[1:4]), f"{row[4]:.2%}") for row in self.thresholds()]
-        tables = [Level._fields, *curve], [("threshold", "precision", "recall", "F1", "flagged"), *thresholds]
+        tables = [CalibrationBin._fields, *curve], [("threshold", "precision", "recall", "F1", "flagged"), *thresholds]
         return "\n\n".join([f"predictions of {self.label!r}", *(format_table(rows, align=">") for rows in tables)])
 
     def to_json(self) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from sparkdl.api.sources import is_spark_frame, read_rows
 from sparkdl.errors import DataError
 from sparkdl.versions import to_arrow
 
-__all__ = ["judged", "sampled"]
+__all__ = ["analyze_errors", "sample_rows"]
 
 MAX_ROWS, MAX_BYTES = 20_000, 128 << 20  # size of the sample, counting network inputs and outputs
 MAX_CLASSES = 40  # a larger confusion matrix is unreadable
@@ -28,7 +28,7 @@ MAX_POINTS = 400  # in the predicted-versus-actual plot
 THUMBNAIL_PIXELS = 96
 
 
-def sampled(scorer: Scorer, data: Any) -> pa.Table:
+def sample_rows(scorer: Scorer, data: Any) -> pa.Table:
     """Collect a uniform random sample of labelled rows, bounded by MAX_ROWS and MAX_BYTES."""
     spec = scorer.data.evaluation_spec
     limit = max(1, min(MAX_ROWS, MAX_BYTES // (8 * (math.prod(scorer.data.shape) + math.prod(scorer.model.out_shape)))))
@@ -36,12 +36,12 @@ def sampled(scorer: Scorer, data: Any) -> pa.Table:
         limit = min(limit, 2 * batch_rows)
     if is_spark_frame(data):
         from sparkdl.api.inference.spark import select_inputs
-        from sparkdl.data.spark.columns import bundled, restored
+        from sparkdl.data.spark.columns import select_bundles, unbundle_columns
 
-        columns, groups = bundled(select_inputs(data, scorer.data, spec.read_columns), spec.read_columns)
+        columns, groups = select_bundles(select_inputs(data, scorer.data, spec.read_columns), spec.read_columns)
         count = columns.count()
         table = to_arrow(columns.sample(fraction=limit / count, seed=0) if count > limit else columns)
-        batches = [restored(batch, spec.read_columns, groups) for batch in table.combine_chunks().to_batches()]
+        batches = [unbundle_columns(batch, spec.read_columns, groups) for batch in table.combine_chunks().to_batches()]
     else:
         batches = list(_sample_reservoir(read_rows(data, scorer.data, labelled=True), limit))
     if not sum(batch.num_rows for batch in batches):
@@ -65,7 +65,7 @@ def _keep_smallest(batches: list[pa.RecordBatch], keys: Array, limit: int) -> tu
     return pa.Table.from_batches(batches).take(pa.array(positions)).combine_chunks().to_batches(), keys[positions]
 
 
-def judged(scorer: Scorer, table: pa.Table) -> dict[str, Any]:
+def analyze_errors(scorer: Scorer, table: pa.Table) -> dict[str, Any]:
     """Score labelled rows and return the report's error analysis as a JSON-serializable dict."""
     batch = table.combine_chunks().to_batches()[0]
     info = scorer.data
@@ -95,7 +95,7 @@ def judged(scorer: Scorer, table: pa.Table) -> dict[str, Any]:
             for i in worst
         ]
     positions = np.flatnonzero(rows.usable)[worst]
-    previews = _pictures(x[worst]) if x.ndim == 4 else _format_rows(batch.take(pa.array(positions)))
+    previews = _encode_thumbnails(x[worst]) if x.ndim == 4 else _format_rows(batch.take(pa.array(positions)))
     return analysis | {"mistakes": [{**each, **row} for each, row in zip(mistakes, previews, strict=True)]}
 
 
@@ -131,7 +131,7 @@ def _format_value(value: Any) -> str:
     return text if len(text) <= MAX_TEXT else f"{text[:MAX_TEXT]}…"
 
 
-def _pictures(x: Array) -> list[dict[str, Any]]:
+def _encode_thumbnails(x: Array) -> list[dict[str, Any]]:
     """Rescale images (N, H, W, C) to 0..255 and encode them as PNG data URLs."""
     if not len(x):
         return []

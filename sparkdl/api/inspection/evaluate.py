@@ -12,12 +12,12 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import Scorer, log_unseen_categories
-from sparkdl.api.sources import is_spark_frame, spooled
-from sparkdl.backends.base import Remote
+from sparkdl.api.sources import is_spark_frame, materialize_shards
+from sparkdl.backends.base import BroadcastRef
 from sparkdl.data import Handle, LabelMap, ShardReader
 from sparkdl.errors import DataError
 from sparkdl.strategies.tree_aggregate import tree_depth
-from sparkdl.train import Metric, MetricSet, Part
+from sparkdl.train import Metric, MetricSet, PartialResult
 
 if TYPE_CHECKING:
     from sparkdl.api.inference.inputs import Dataset
@@ -54,11 +54,16 @@ def aggregate_rows(
     labels = None if info.labels is None else replace(info.labels, grows=True)  # unseen labels get the next indices
     classes = 0 if labels is None else len(labels.classes)
     with (
-        spooled(data, spec, labels=labels, preprocess=info.preprocess, workers=workers, info=info) as (backend, shards),
+        materialize_shards(data, spec, labels=labels, preprocess=info.preprocess, workers=workers, info=info) as (
+            backend,
+            shards,
+        ),
         backend.share((Scorer(scorer.model, scorer.params, shards.info), reducer)) as shared,
     ):
         depth = tree_depth(len(shards.handles), 8 * size, backend.max_result_bytes)
-        total = backend.tree_aggregate(shards, functools.partial(_reduce_shard, shared, classes), Part.plus, depth)
+        total = backend.tree_aggregate(
+            shards, functools.partial(_reduce_shard, shared, classes), PartialResult.plus, depth
+        )
     rows, excluded, *unseen = map(int, total.metrics[size:])
     log_unseen_categories(dict(zip(scorer.vocabulary_slices, unseen, strict=True)), rows)
     if excluded and labels is not None and shards.info.labels is not None:
@@ -76,19 +81,23 @@ def sum_metrics(metrics: MetricSet, scorer: Scorer, shard: int, batches: Batches
 
 def _report_unseen_labels(trained: LabelMap, extended: LabelMap, excluded: int, rows: int) -> None:
     example = extended.classes[len(trained.classes)]
-    problem = f"{excluded:,} of {rows:,} rows have a label, such as {example!r}, that is not one of {trained.listed}."
+    problem = (
+        f"{excluded:,} of {rows:,} rows have a label, such as {example!r}, that is not one of {trained.label_preview}."
+    )
     if excluded == rows:
         raise DataError(f"{problem} Labels must be spelled as in the training data.")
     log.warning("%s These rows are excluded from the metrics.", problem)
 
 
-def _reduce_shard(shared: Remote[tuple[Scorer, ShardReducer]], classes: int, handle: Handle) -> Part:
+def _reduce_shard(shared: BroadcastRef[tuple[Scorer, ShardReducer]], classes: int, handle: Handle) -> PartialResult:
     """Return the reducer's sums, followed by the counts of rows, unseen labels and unseen categories per feature."""
     scorer, reducer = shared.value
     reader, counts = ShardReader(handle, scorer.data), np.zeros(2 + len(scorer.vocabulary_slices))
 
     def read_batches() -> Batches:
-        for x, y, w in reader.train_chunks(min(scorer.chunk_rows, scorer.model.rows_at_once(scorer.params.dtype))):
+        for x, y, w in reader.train_chunks(
+            min(scorer.chunk_rows, scorer.model.inference_chunk_rows(scorer.params.dtype))
+        ):
             keep = y < classes if classes else np.ones(len(y), bool)
             counts[:] += [len(y), (~keep).sum(), *(mask.sum() for mask in scorer.find_unseen(x).values())]
             yield (x, y, w) if keep.all() else (x[keep], y[keep], None if w is None else w[keep])
@@ -97,4 +106,4 @@ def _reduce_shard(shared: Remote[tuple[Scorer, ShardReducer]], classes: int, han
         sums = reducer(scorer, handle.part, read_batches())
     finally:
         reader.close()
-    return Part(np.zeros(0, scorer.params.dtype), np.concatenate([sums, counts]))
+    return PartialResult(np.zeros(0, scorer.params.dtype), np.concatenate([sums, counts]))

@@ -22,7 +22,7 @@ from sparkdl.api.inspection.evaluate import Batches, aggregate_rows
 from sparkdl.config import from_python
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.train import Metric, MetricSet
-from sparkdl.train.callbacks.monitor import direction
+from sparkdl.train.callbacks.monitor import improvement_sign
 from sparkdl.train.metrics import LogLoss, MeanSquaredError, loss_metric
 
 if TYPE_CHECKING:
@@ -99,7 +99,7 @@ def permutation_importance(
         metric = MeanSquaredError() if model.loss.target == "values" and not model.loss.from_logits else LogLoss()
     metrics = MetricSet(model.loss, (from_python(Metric, metric, "metric"),), model.out_shape)
     (metric,) = metrics.metrics
-    sign = direction(metric.name)
+    sign = improvement_sign(metric.name)
     size = (1 + len(columns) * repeats) * metrics.size
     reducer = functools.partial(_sum_shuffled_metrics, metrics, tuple(columns.values()), repeats, rows, seed)
     sums = aggregate_rows(scorer, data, reducer, size, workers)[0].reshape(-1, metrics.size)

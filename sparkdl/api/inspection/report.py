@@ -12,9 +12,9 @@ from typing import Any
 
 import pyarrow as pa
 
-from sparkdl.api._filesystem import files_at
+from sparkdl.api._filesystem import resolve_filesystem
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.api.inspection.error_analysis import judged, sampled
+from sparkdl.api.inspection.error_analysis import analyze_errors, sample_rows
 from sparkdl.api.inspection.importance import permutation_importance
 from sparkdl.dashboard.collector import record_from_history
 from sparkdl.dashboard.metadata import describe_fit
@@ -22,7 +22,7 @@ from sparkdl.dashboard.page import render_page
 from sparkdl.errors import ConfigError
 from sparkdl.train import History
 
-__all__ = ["ModelReport", "report_of"]
+__all__ = ["ModelReport", "build_report"]
 
 log = logging.getLogger(__name__)
 
@@ -54,20 +54,23 @@ class ModelReport:
             OSError: If the file cannot be written.
         """
         path = os.fspath(path)
-        files_at(path).write_bytes(path, self.html.encode())
+        resolve_filesystem(path).write_bytes(path, self.html.encode())
 
     def _repr_html_(self) -> str:
         return f'<iframe srcdoc="{html.escape(self.html)}" style="width:100%;height:640px;border:0"></iframe>'
 
 
-def report_of(scorer: Scorer, history: History, record: Mapping[str, Any] | None, data: Any) -> ModelReport:
+def build_report(scorer: Scorer, history: History, record: Mapping[str, Any] | None, data: Any) -> ModelReport:
     """Build the report of one model. See `TrainedModel.report`."""
     if record is None:
         about = describe_fit(scorer.model, scorer.data, {})
         record = record_from_history(scorer.data.spec.label_name, history, about)
     if data is not None:
-        table = sampled(scorer, data)
-        record = {**record, "evaluation": judged(scorer, table) | {"importance": _compute_importance(scorer, table)}}
+        table = sample_rows(scorer, data)
+        record = {
+            **record,
+            "evaluation": analyze_errors(scorer, table) | {"importance": _compute_importance(scorer, table)},
+        }
     return ModelReport((record,))
 
 

@@ -16,7 +16,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.api.training.linear_probe import fit_linear_probe
-from sparkdl.backends.base import Backend, Remote, Shards
+from sparkdl.backends.base import Backend, BroadcastRef, Shards
 from sparkdl.data import DataInfo, Handle, ShardReader
 from sparkdl.errors import ConfigError
 from sparkdl.fields import DefaultInt
@@ -25,10 +25,10 @@ from sparkdl.nn.layers.encoders import ImageEncoder, find_encoders
 from sparkdl.nn.layers.packed_transformer import PackedTransformer
 from sparkdl.nn.transforms.features import find_linear_head, remove_head
 from sparkdl.optim import AdamW, Polynomial, WarmUp
-from sparkdl.train import Run, Task
+from sparkdl.train import FitSpec, TrainState
 
 if TYPE_CHECKING:
-    from sparkdl.api.training.presets import Choices
+    from sparkdl.api.training.presets import FitComponents
     from sparkdl.pretrained import Encoder
 
 __all__ = ["begin", "complete", "frozen_patterns", "load_weights"]
@@ -41,7 +41,7 @@ LORA_LR, RESNET_LR, NEW_LAYER_LR = 5e-4, 5e-5, 1e-3
 PROBE_ROWS = 20_000  # most rows whose features the driver collects
 
 
-def complete(net: Layer, info: DataInfo, chosen: Choices) -> Choices:
+def complete(net: Layer, info: DataInfo, chosen: FitComponents) -> FitComponents:
     """If the network has an encoder, fill in the optimizer, schedule and epochs that the user did not specify."""
     encoders = find_encoders(net, info.shape)
     if not encoders:
@@ -80,7 +80,7 @@ def load_weights(model: Model, params: Array, encoders: Sequence[Encoder]) -> No
             views[prefix + name][...] = value
 
 
-def begin(task: Task, run: Run, encoders: Sequence[Encoder], shards: Shards, backend: Backend) -> None:
+def begin(task: FitSpec, run: TrainState, encoders: Sequence[Encoder], shards: Shards, backend: Backend) -> None:
     """Fit the output layer on the pretrained features, in place, if it is a trainable Dense layer.
 
     The gradients of a random output layer would distort those features (Kumar et al. 2022, arXiv:2202.10054).
@@ -103,7 +103,7 @@ def _choose_lr(encoder: Layer) -> float:
     return LORA_LR if body.lora_rank else FULL_LR * min(1.0, FULL_LR_WIDTH / body.width)
 
 
-def _extract_features(shared: Remote[tuple[Model, Array, DataInfo]], handle: Handle) -> list[tuple[Array, ...]]:
+def _extract_features(shared: BroadcastRef[tuple[Model, Array, DataInfo]], handle: Handle) -> list[tuple[Array, ...]]:
     """Return batches of features, targets and weights for every k-th training row, whichever shard it is in."""
     model, params, info = shared.value
     stride, offset = math.ceil(info.train_rows / PROBE_ROWS), info.train_offset(handle.part)
@@ -111,7 +111,7 @@ def _extract_features(shared: Remote[tuple[Model, Array, DataInfo]], handle: Han
     with closing(ShardReader(handle, info)) as reader:
         index, step = (
             np.arange(-offset % stride, info.train_counts[handle.part], stride),
-            model.rows_at_once(np.float64),
+            model.inference_chunk_rows(np.float64),
         )
         for start in range(0, len(index), step):
             x, y, w = reader.train_batch(index[start : start + step])

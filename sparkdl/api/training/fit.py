@@ -15,28 +15,46 @@ import numpy as np
 
 from sparkdl import nn
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import Master, Refine, as_table, backend_of, spooled
+from sparkdl.api.sources import Master, Refine, as_table, create_backend, materialize_shards
 from sparkdl.api.training import finetune
 from sparkdl.api.training.display import FitDisplay
 from sparkdl.api.training.presets import TabularRecipe
 from sparkdl.api.training.quantiles import calibrate_quantiles
-from sparkdl.api.training.resume import CheckpointPlan, find_start, locked_folder
-from sparkdl.api.training.settings import Build, FitSettings, loss_for, named, resolve_callbacks, resolve_training
+from sparkdl.api.training.resume import CheckpointPlan, find_starting_point, locked_folder
+from sparkdl.api.training.settings import (
+    Build,
+    FitSettings,
+    resolve_callbacks,
+    resolve_component,
+    resolve_loss,
+    resolve_training,
+)
 from sparkdl.api.training.targets import resolve_targets
 from sparkdl.api.training.text import list_tuned_encoders, refine_spec
 from sparkdl.backends import Backend, Shards
-from sparkdl.compiled.blas import multiplying_alone
+from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.config import ModelConfig, from_python
-from sparkdl.config.settings import settings_of
+from sparkdl.config.settings import flatten_settings
 from sparkdl.data import DataSpec
 from sparkdl.data.text.encoders import drop_tuned_weights, load_encoders
 from sparkdl.errors import InvalidTypeError
 from sparkdl.fields import DefaultFloat, check_choice
 from sparkdl.nn import Layer, Loss
 from sparkdl.optim import Optimizer, Schedule
-from sparkdl.strategies import LBFGS, Auto, Strategy, placement_for
+from sparkdl.strategies import LBFGS, Auto, Strategy, build_placement
 from sparkdl.strategies.compatibility import check_compatibility, check_fit, warn_of_dense_updates
-from sparkdl.train import INTERRUPTED, Callback, Checkpoints, Loop, Metric, OnInterrupt, Run, Task, Training, pass_on
+from sparkdl.train import (
+    INTERRUPTED,
+    Callback,
+    Checkpoints,
+    FitSpec,
+    Loop,
+    Metric,
+    OnInterrupt,
+    Training,
+    TrainState,
+    propagate_signal,
+)
 from sparkdl.train.callbacks.base import Callbacks
 
 if TYPE_CHECKING:
@@ -106,7 +124,7 @@ def fit(
     workers: int = 0,
     backend: Master | Backend = "threads",
     scale_lr: bool = False,
-    on_start: Callable[[Task], None] | None = None,
+    on_start: Callable[[FitSpec], None] | None = None,
     on_interrupt: OnInterrupt = "raise",
 ) -> TrainedModel:
     """Train a neural network on a Spark DataFrame, or on local data without Spark.
@@ -164,32 +182,32 @@ def fit(
     classes = None if classes is None else [c.item() if isinstance(c, np.generic) else c for c in classes]
     display = FitDisplay(resolve_callbacks(callbacks), training, data_spec.label_name)
     config = FitSettings(net, loss, optimizer, schedule, training, metrics, display.callbacks, scale_lr)
-    strategy = named("strategy", strategy) or Auto()
+    strategy = resolve_component("strategy", strategy) or Auto()
     check_compatibility(strategy, training, optimizer=config.chosen.optimizer, net=config.net)
     data_spec = data_spec if weights or plan else load_encoders(data_spec)  # a stored model has its own revisions
-    data_spec, loss = resolve_targets(data, data_spec, loss_for(data_spec, loss))
+    data_spec, loss = resolve_targets(data, data_spec, resolve_loss(data_spec, loss))
     config = replace(config, loss=loss)
     data_spec = config.spec(as_table(data, data_spec) if config.recipe else data_spec, valid is not None)
-    settings = settings_of(data=data_spec, strategy=strategy, **config.computed)
+    settings = flatten_settings(data=data_spec, strategy=strategy, **config.weight_affecting_components)
     settings |= {"data.classes": classes, "model.freeze": freeze or None, "training.scale_lr": scale_lr}
-    runtime = backend_of(data, workers, backend)
+    runtime = create_backend(data, workers, backend)
     strategy, workers = strategy.plan(workers, runtime.slots())
-    placement = placement_for(strategy, training)
+    placement = build_placement(strategy, training)
     with display, locked_folder(plan, runtime) as lock:
         Callbacks(display.callbacks).phase("reading the data")
-        start = find_start(plan, weights, settings, None if config.recipe else training.epochs, runtime)
+        start = find_starting_point(plan, weights, settings, None if config.recipe else training.epochs, runtime)
         options: dict[str, Any] = {"labels": start.labels(classes), "preprocess": start.preprocess(data_spec.dtype)}
         options |= {"valid": valid, "workers": workers, "master": backend, "placement": placement, "info": start.known}
         infer = start.is_fresh and config.detects_text and not isinstance(strategy, LBFGS)  # n-grams need dropout
         options["refine"] = _plan_refinement(config, from_python(DataSpec, spec, "spec"), plan, infer)
-        with spooled(data, start.spec(data_spec), **options) as (shard_backend, shards):
+        with materialize_shards(data, start.spec(data_spec), **options) as (shard_backend, shards):
             training_workers = len(placement(len(shards.handles)).readers)
             task, callbacks = config.task(shards.info, training_workers, start.net)
             task = strategy.adapt(task) if isinstance(strategy, LBFGS) else task
             _log_plan(task, training_workers)
             _warn_of_idle_workers(task.training, len(shards.handles))
             task, run, writer = start.begin(task, shard_backend, lock, freeze)
-            run.settings = settings | settings_of(training=task.training)  # includes values chosen by a preset
+            run.settings = settings | flatten_settings(training=task.training)  # includes values chosen by a preset
             run.settings["data.valid_fraction"] = task.info.spec.valid_fraction
             display.collector.describe(task, run.settings)
             if on_start is not None:
@@ -202,13 +220,13 @@ def fit(
     return model
 
 
-def _report_stop(model: TrainedModel, run: Run, plan: CheckpointPlan | None, on_interrupt: OnInterrupt) -> None:
+def _report_stop(model: TrainedModel, run: TrainState, plan: CheckpointPlan | None, on_interrupt: OnInterrupt) -> None:
     """Warn if nothing was trained, and propagate an interrupt if `on_interrupt` is "raise"."""
     if not model.updates and run.stop_reason != INTERRUPTED:
         log.warning("nothing was trained: %s", run.stop_reason or f"all {run.epoch} epochs were already complete")
     if on_interrupt == "raise":
         hint = f"; repeat the call to resume from the checkpoint in {plan.folder}" if plan else ""
-        pass_on(run.signal, f"training was interrupted after {run.step:,} updates{hint}", model)
+        propagate_signal(run.signal, f"training was interrupted after {run.step:,} updates{hint}", model)
 
 
 def _plan_refinement(config: FitSettings, given: DataSpec, plan: CheckpointPlan | None, infer: bool) -> Refine:
@@ -218,7 +236,7 @@ def _plan_refinement(config: FitSettings, given: DataSpec, plan: CheckpointPlan 
         refine_spec,
         infer=infer,
         choose_holdout=isinstance(given.valid_fraction, DefaultFloat),
-        monitored=any([*monitors, plan and plan.keep_best, getattr(config.schedule, "watches", None)]),
+        monitored=any([*monitors, plan and plan.keep_best, getattr(config.schedule, "monitored_metric", None)]),
     )
 
 
@@ -230,8 +248,8 @@ def _resolve_checkpoints(value: object) -> CheckpointPlan | None:
 
 
 def train_task(
-    task: Task,
-    run: Run,
+    task: FitSpec,
+    run: TrainState,
     strategy: Strategy,
     shards: Shards,
     backend: Backend,
@@ -253,14 +271,14 @@ def train_task(
     first_step, loop, training = run.step, Loop(task, run, callbacks, checkpoints), task.training
     batch_work = training.batch_size * task.model.net.cost(task.model.in_shape).work
     serial_blas = batch_work < MIN_PARALLEL_BLAS_WORK or training.virtual_workers is not None
-    with multiplying_alone() if serial_blas and backend.slots().within == "process" else nullcontext():
+    with single_threaded_blas() if serial_blas and backend.slots().within == "process" else nullcontext():
         strategy.train(loop, shards, backend)
     model, params = nn.thaw(task.model, run.params)
     metrics, updates = task.metrics.metrics, run.step - first_step
     return TrainedModel(model, params, task.info, metrics, run.history, run.stop_reason, loop.profile, updates)
 
 
-def _log_plan(task: Task, workers: int) -> None:
+def _log_plan(task: FitSpec, workers: int) -> None:
     info, training = task.info, task.training
     log.info(
         "%s training and %s validation rows for %d workers; global batch %d, about %.4g rows per worker; %d updates "

@@ -9,9 +9,9 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.fit import fit
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.config import Config
-from sparkdl.train import Callback, Task
+from sparkdl.train import Callback, FitSpec
 
-__all__ = ["checkpoint_plan", "fit_config"]
+__all__ = ["build_checkpoint_config", "fit_config"]
 
 
 def fit_config(
@@ -22,7 +22,7 @@ def fit_config(
     weights: str | None = None,
     checkpoints: CheckpointPlan | None = None,
     callbacks: Sequence[Callback] = (),
-    on_start: Callable[[Task], None] | None = None,
+    on_start: Callable[[FitSpec], None] | None = None,
 ) -> TrainedModel:
     """Train on `rows` with the model and hyperparameters of `config`.
 
@@ -48,13 +48,13 @@ def fit_config(
         weights=weights,
         freeze=config.model.freeze,
         workers=settings.workers,
-        backend="processes" if settings.master == "processes" else "threads",
+        backend="processes" if settings.backend == "processes" else "threads",
         scale_lr=settings.scale_lr,
         on_interrupt="return",  # the command reports the interrupt and sets the exit code
     )
 
 
-def checkpoint_plan(config: Config, folder: str) -> CheckpointPlan:
+def build_checkpoint_config(config: Config, folder: str) -> CheckpointPlan:
     """Build a `CheckpointPlan` for `folder` from a configuration's [checkpoint] section."""
     section = config.checkpoint
     return CheckpointPlan(

@@ -14,19 +14,19 @@ from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec, Number
 from sparkdl.data.info import TargetScale
 from sparkdl.fields import DefaultFloat, DefaultInt
-from sparkdl.nn import MSE, Layer, Loss, MemberMean, SoftmaxCrossEntropy, plain_loss
+from sparkdl.nn import MSE, Layer, Loss, MemberMean, SoftmaxCrossEntropy, unwrap_loss
 from sparkdl.nn.zoo import tabular
 from sparkdl.optim import Adam, AdamW, ConstantRate, Cosine, Optimizer, Schedule, WarmUp
 from sparkdl.train import Callback, EarlyStopping, Metric, Training, default_metrics
 from sparkdl.train.metrics import LogLoss, MeanSquaredError, loss_metric
 
-__all__ = ["RECIPES", "Choices", "TabularRecipe", "find_legacy_target_scale", "inherit_defaults", "recipe_for"]
+__all__ = ["RECIPES", "FitComponents", "TabularRecipe", "find_legacy_target_scale", "find_preset", "inherit_defaults"]
 
 CATEGORY_DEFAULTS = {"min_category_count": DefaultInt(10), "category_dropout": DefaultFloat(10.0)}
 MIN_LAST_BATCH = 0.25  # an epoch skips its last minibatch if that is a smaller share of the batch size
 
 
-class Choices(NamedTuple):
+class FitComponents(NamedTuple):
     """The loss, optimizer, schedule, training options and callbacks of a fit. None means not specified."""
 
     loss: Loss | None
@@ -35,7 +35,7 @@ class Choices(NamedTuple):
     training: Training
     callbacks: Sequence[Callback]
 
-    def filled(self) -> Choices:
+    def filled(self) -> FitComponents:
         """Replace unspecified components with softmax cross-entropy, Adam and a constant learning rate."""
         return self._replace(
             loss=self.loss or SoftmaxCrossEntropy(),
@@ -74,7 +74,7 @@ class TabularRecipe:
         preset = select_hyperparameters(info)
         return {**{name: getattr(preset, name) for name in ("members", "hidden", "dim", "dropout")}, **self.args}
 
-    def complete(self, info: DataInfo, chosen: Choices) -> Choices:
+    def complete(self, info: DataInfo, chosen: FitComponents) -> FitComponents:
         """Fill in the preset's values for every component that the user did not specify."""
         preset = select_hyperparameters(info)
         training = _complete_training(chosen.training, info, preset)
@@ -85,7 +85,7 @@ class TabularRecipe:
         patience = max(8, round(preset.patience_share * training.epochs))
         stopping = EarlyStopping(self.monitor(loss, version=info.spec.defaults_version), patience=patience)
         keep_callbacks = not info.valid_rows or any(isinstance(c, EarlyStopping) for c in chosen.callbacks)
-        return Choices(
+        return FitComponents(
             MemberMean(loss),
             chosen.optimizer or optimizer,
             chosen.schedule or WarmUp(epochs=0.05 * training.epochs, then=Cosine()),
@@ -107,7 +107,7 @@ class TabularRecipe:
     def metrics(self, given: Sequence[Metric], chosen: Loss | None, *, version: int = 2) -> Sequence[Metric]:
         """Return the requested or default metrics, plus the one that early stopping monitors."""
         loss = chosen or SoftmaxCrossEntropy()
-        monitored = _find_loss_metric(plain_loss(loss), version)
+        monitored = _find_loss_metric(unwrap_loss(loss), version)
         metrics = tuple(given) or default_metrics(loss)
         return metrics if monitored is None or monitored in metrics else (*metrics, monitored)
 
@@ -166,6 +166,6 @@ def _locate_layers(net: Settings) -> dict[str, str]:
 RECIPES = {"tabular": TabularRecipe}
 
 
-def recipe_for(model: ModelConfig) -> TabularRecipe | None:
+def find_preset(model: ModelConfig) -> TabularRecipe | None:
     """Return the hyperparameter preset of a zoo network, or None if it has none."""
     return RECIPES[model.name](model.args) if model.name in RECIPES else None

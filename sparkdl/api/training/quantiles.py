@@ -16,10 +16,10 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.api.model import TrainedModel
 from sparkdl.backends import Backend, Shards
-from sparkdl.nn import Loss, MemberMean, plain_loss
+from sparkdl.nn import Loss, MemberMean, unwrap_loss
 from sparkdl.nn.losses.regression import Quantile
 from sparkdl.strategies.tree_aggregate import evaluate_shard, tree_depth
-from sparkdl.train import INTERRUPTED, Metric, MetricSet, Part, Task
+from sparkdl.train import INTERRUPTED, FitSpec, Metric, MetricSet, PartialResult
 
 __all__ = ["calibrate_quantiles"]
 
@@ -27,16 +27,16 @@ MIN_TAIL_ROWS = 10  # with fewer validation rows expected beyond a quantile, its
 EDGES = 1e-8 * np.sinh(np.linspace(-40, 40, 8001))  # in standard deviations; neighbors differ by 1 %
 
 
-def calibrate_quantiles(trained: TrainedModel, task: Task, shards: Shards, backend: Backend) -> TrainedModel:
+def calibrate_quantiles(trained: TrainedModel, task: FitSpec, shards: Shards, backend: Backend) -> TrainedModel:
     """Return a quantile model with calibrated offsets. Any other model is returned unchanged."""
-    model, inner, rows = trained.model, plain_loss(trained.model.loss), task.info.valid_rows
+    model, inner, rows = trained.model, unwrap_loss(trained.model.loss), task.info.valid_rows
     if not (isinstance(inner, Quantile) and inner.calibrate and rows) or trained.stop_reason == INTERRUPTED:
         return trained
     metrics = MetricSet(model.loss, (_ResidualQuantiles(inner),), model.out_shape)
     evaluation = replace(task, fit_id=uuid.uuid4().hex, model=model, metrics=metrics)
     depth = tree_depth(len(shards.handles), 8 * metrics.size, backend.max_result_bytes)
     with backend.share(evaluation) as shared, backend.share(trained.params) as params:
-        total = backend.tree_aggregate(shards, partial(evaluate_shard, shared, params), Part.plus, depth)
+        total = backend.tree_aggregate(shards, partial(evaluate_shard, shared, params), PartialResult.plus, depth)
     reliable = [rows * min(q, 1 - q) >= MIN_TAIL_ROWS for q in inner.levels]
     shifts = np.where(reliable, metrics.results(total.metrics).get("shifts", 0.0), 0.0)
     loss: Loss = replace(inner, offsets=(shifts + (inner.offsets or 0.0)).tolist())

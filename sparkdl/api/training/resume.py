@@ -14,12 +14,12 @@ from typing import Any
 import numpy as np
 
 from sparkdl.api._filesystem import locate
-from sparkdl.api.model import described
+from sparkdl.api.model import parse_data_info
 from sparkdl.api.training import finetune
 from sparkdl.api.training.presets import find_legacy_target_scale, inherit_defaults
 from sparkdl.api.training.text import list_tuned_encoders
 from sparkdl.backends import Backend
-from sparkdl.config.settings import Settings, differences, settings_of
+from sparkdl.config.settings import Settings, describe_differences, flatten_settings
 from sparkdl.data import DataInfo, DataSpec, LabelMap, Preparation, TableEncoder
 from sparkdl.data.tags import keep_tags
 from sparkdl.data.text.encoders import drop_tuned_weights, restore_encoders
@@ -28,13 +28,13 @@ from sparkdl.inputs import Inputs
 from sparkdl.nn import Layout, freeze
 from sparkdl.nn.codec import decode_layer
 from sparkdl.storage.lock import Lock
-from sparkdl.train import Checkpoints, Run, Task
+from sparkdl.train import Checkpoints, FitSpec, TrainState
 from sparkdl.train.callbacks.monitor import MonitorMode
 from sparkdl.train.checkpoint.reader import Checkpoint, newest_checkpoint
 from sparkdl.train.checkpoint.warm_start import SavedWeights, VocabularyGrowth, read_weights
-from sparkdl.train.update import rate_at
+from sparkdl.train.update import learning_rate_at
 
-__all__ = ["CheckpointPlan", "Start", "find_start", "locked_folder"]
+__all__ = ["CheckpointPlan", "StartingPoint", "find_starting_point", "locked_folder"]
 
 log = logging.getLogger(__name__)
 
@@ -83,7 +83,7 @@ class CheckpointPlan:
 
 
 @dataclass(frozen=True)
-class Start:
+class StartingPoint:
     """The checkpoint or saved weights that a fit starts from, if any.
 
     Attributes:
@@ -115,7 +115,7 @@ class Start:
         if self.weights is None or self.weights.net is None:
             return None
         try:
-            return settings_of(model=decode_layer(self.weights.net))
+            return flatten_settings(model=decode_layer(self.weights.net))
         except ValueError:  # the network has custom layers that are not defined here
             return None
 
@@ -137,7 +137,11 @@ class Start:
                 )
         kept = replace(spec, **{name: getattr(self.known.spec, name) for name in SCALING}, **self._get_target_scaling())
         kept, known = inherit_defaults(kept, self.known.spec), self.known.preprocess
-        return replace(kept, columns=known.continued(spec), numbers=None) if isinstance(known, TableEncoder) else kept
+        return (
+            replace(kept, columns=known.resolve_fine_tuning_kinds(spec), numbers=None)
+            if isinstance(known, TableEncoder)
+            else kept
+        )
 
     def _get_target_scaling(self) -> dict[str, Any]:
         """Return the `DataSpec` fields that reproduce the stored model's target scaling."""
@@ -165,8 +169,8 @@ class Start:
         return replace(known, dtype=dtype)
 
     def begin(
-        self, task: Task, backend: Backend, lock: Lock | None, frozen: Sequence[str] = ()
-    ) -> tuple[Task, Run, Checkpoints | None]:
+        self, task: FitSpec, backend: Backend, lock: Lock | None, frozen: Sequence[str] = ()
+    ) -> tuple[FitSpec, TrainState, Checkpoints | None]:
         """Initialize or restore the training state, and freeze the parameters that match the patterns `frozen`.
 
         Returns:
@@ -176,9 +180,11 @@ class Start:
             ConfigError: If the checkpoint belongs to a different run, or a pattern matches no parameter.
             ModelFormatError: If the stored weights do not fit the network.
         """
-        net, info, dtype = settings_of(model=task.model.net), task.info, np.dtype(task.training.dtype)
+        net, info, dtype = flatten_settings(model=task.model.net), task.info, np.dtype(task.training.dtype)
         if self.checkpoint is not None:
-            self.check_differences([*differences(self.checkpoint.about("net"), net), *_compare_data(self.known, info)])
+            self.check_differences(
+                [*describe_differences(self.checkpoint.about("net"), net), *_compare_data(self.known, info)]
+            )
         params = task.model.init(np.random.default_rng((task.training.seed, INIT)), dtype)
         if tuned := list_tuned_encoders(info):
             frozen = [*finetune.frozen_patterns(task.model.net, info.shape), *frozen]
@@ -187,7 +193,7 @@ class Start:
             finetune.load_weights(task.model, params, tuned)
             task = task if self.is_fresh else replace(task, info=drop_tuned_weights(info))
         if self.weights is not None and (frozen or self.checkpoint is None):  # checkpoints omit frozen parameters
-            known = described(self.weights.data, self.weights.path) if self.weights.data else None
+            known = parse_data_info(self.weights.data, self.weights.path) if self.weights.data else None
             self.weights.fill(task.model.layout, params, _measure_growth(known, info))
         if frozen:
             try:
@@ -196,7 +202,9 @@ class Start:
                 raise ConfigError(f"model.freeze: {e}") from e
             task = replace(task, model=model)
         layout = task.model.layout
-        run = Run(params, task.optimizer.init(params[: layout.num_trainable]), schedule_state=task.schedule.init())
+        run = TrainState(
+            params, task.optimizer.init(params[: layout.num_trainable]), schedule_state=task.schedule.init()
+        )
         if self.plan is None:
             return task, run, None
         about = {"settings": self.settings, "net": net, "data": info.to_json(), "resume": self.plan.resume}
@@ -225,13 +233,13 @@ class Start:
         )
 
 
-def find_start(
+def find_starting_point(
     plan: CheckpointPlan | None,
     weights: str | os.PathLike[str] | None,
     settings: Settings,
     epochs: int | None,
     backend: Backend,
-) -> Start:
+) -> StartingPoint:
     """Find and read the checkpoint or saved weights that a fit starts from.
 
     Args:
@@ -260,11 +268,11 @@ def find_start(
             checkpoint = checkpoint if same else _read_resume_folder(plan.resume, epochs, backend)
     source = checkpoint or saved
     data = None if source is None else source.data
-    known = None if source is None or not data else described(data, source.path)
-    start = Start(settings, plan, saved, checkpoint, same, known)
+    known = None if source is None or not data else parse_data_info(data, source.path)
+    start = StartingPoint(settings, plan, saved, checkpoint, same, known)
     if checkpoint is not None:
         start.check_differences(
-            [*differences(checkpoint.about("settings"), settings), *_compare_epochs(checkpoint, epochs)]
+            [*describe_differences(checkpoint.about("settings"), settings), *_compare_epochs(checkpoint, epochs)]
         )
         if checkpoint.is_legacy:
             log.warning(
@@ -275,17 +283,17 @@ def find_start(
     return replace(start, known=known and restore_encoders(known, None if saved is None else saved.encoders))
 
 
-def _warn_of_schedule_change(checkpoint: Checkpoint, task: Task, run: Run) -> None:
+def _warn_of_schedule_change(checkpoint: Checkpoint, task: FitSpec, run: TrainState) -> None:
     """Warn if a different run length moves the learning rate, as it does with cosine or one-cycle schedules."""
     if (old_total := checkpoint.about("total_steps")) is not None:
         step = run.step
         old_rate = task.optimizer.lr * task.schedule.factor(step, task.steps_per_epoch, old_total, run.schedule_state)
-    elif len(run.history) and task.schedule.watches is None:  # version 0.1.0 recorded only each epoch's rate
+    elif len(run.history) and task.schedule.monitored_metric is None:  # version 0.1.0 recorded only each epoch's rate
         record = run.history[-1]
         step, old_rate = record["step"] - (0 if checkpoint.is_legacy else 1), record["lr"]
     else:
         return
-    new_rate = rate_at(task, step, run.schedule_state)
+    new_rate = learning_rate_at(task, step, run.schedule_state)
     if not math.isclose(old_rate, new_rate):
         log.warning(
             "resuming with epochs=%d changes the learning rate schedule: the rate at step %d is now %.3g instead of "
@@ -323,7 +331,7 @@ def _read_resume_folder(folder: str, epochs: int | None, backend: Backend) -> Ch
 
 def _is_same_run(checkpoint: Checkpoint, resume: str, settings: Settings) -> bool:
     """Return whether the checkpoint's run had the same resume folder and hyperparameters as this fit."""
-    return checkpoint.about("resume") == resume and not differences(checkpoint.about("settings"), settings)
+    return checkpoint.about("resume") == resume and not describe_differences(checkpoint.about("settings"), settings)
 
 
 def _compare_epochs(checkpoint: Checkpoint, epochs: int | None) -> list[str]:

@@ -11,21 +11,29 @@ from typing import Any, cast
 from sparkdl._text import suggest
 from sparkdl._typing import Shape
 from sparkdl.api.training import finetune
-from sparkdl.api.training.presets import RECIPES, Choices, TabularRecipe, recipe_for
+from sparkdl.api.training.presets import RECIPES, FitComponents, TabularRecipe, find_preset
 from sparkdl.api.training.text import apply_preset, check_inputs_are_read, embed_columns, list_tuned_encoders
-from sparkdl.config import SCHEMA, ModelConfig, Where, changed, from_python
+from sparkdl.config import SCHEMA, ConfigLocation, ModelConfig, apply_overrides, from_python
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.inputs import Inputs
-from sparkdl.nn import MSE, Graph, Layer, Loss, Model, Sequential, TableEmbedding, gives_any_value, standardized
+from sparkdl.nn import MSE, Graph, Layer, Loss, Model, Sequential, TableEmbedding, has_affine_output, standardized
 from sparkdl.nn.losses.standardized import can_standardize, count_outputs
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import AdamW, Cosine, Optimizer, Schedule, WarmUp
-from sparkdl.train import Callback, Metric, MetricSet, Task, Training, default_metrics
+from sparkdl.train import Callback, FitSpec, Metric, MetricSet, Training, default_metrics
 
-__all__ = ["UNNAMED", "Build", "FitSettings", "loss_for", "named", "resolve_callbacks", "resolve_training"]
+__all__ = [
+    "UNNAMED",
+    "Build",
+    "FitSettings",
+    "resolve_callbacks",
+    "resolve_component",
+    "resolve_loss",
+    "resolve_training",
+]
 
 Table = Mapping[str, Any]
 # Sections that accept a dict of overrides without a name, each with an object that has every allowed key.
@@ -59,9 +67,9 @@ class FitSettings:
                 raise ConfigError(f"There is no network {self.net!r}. {suggest(self.net, ZOO, noun='networks')}")
             object.__setattr__(self, "net", RECIPES[self.net]() if self.net in RECIPES else ZOO[self.net])
         if isinstance(self.net, Mapping):
-            object.__setattr__(self, "net", named("model", self.net))
+            object.__setattr__(self, "net", resolve_component("model", self.net))
         if isinstance(self.net, ModelConfig):
-            object.__setattr__(self, "net", recipe_for(self.net) or self.net.net)
+            object.__setattr__(self, "net", find_preset(self.net) or self.net.net)
         if isinstance(self.net, list | tuple):
             object.__setattr__(self, "net", Sequential(self.net))
         if not (callable(self.net) or isinstance(self.net, Layer | TabularRecipe)):
@@ -69,9 +77,9 @@ class FitSettings:
         object.__setattr__(self, "training", resolve_training(self.training))
         object.__setattr__(self, "callbacks", resolve_callbacks(self.callbacks))
         for section in ("loss", "optimizer", "schedule"):
-            object.__setattr__(self, section, named(section, getattr(self, section)))
+            object.__setattr__(self, section, resolve_component(section, getattr(self, section)))
         metrics = (self.metrics,) if isinstance(self.metrics, str | Mapping | Metric) else self.metrics or ()
-        object.__setattr__(self, "metrics", tuple(named("metrics", metric) for metric in metrics))
+        object.__setattr__(self, "metrics", tuple(resolve_component("metrics", metric) for metric in metrics))
 
     @property
     def recipe(self) -> TabularRecipe | None:
@@ -79,7 +87,7 @@ class FitSettings:
         return self.net if isinstance(self.net, TabularRecipe) else None
 
     @property
-    def chosen(self) -> Choices:
+    def chosen(self) -> FitComponents:
         """The components known before reading the data. With a preset, those not given by the user are None."""
         return self._given if self.recipe else self._apply_defaults(self._given)
 
@@ -90,14 +98,14 @@ class FitSettings:
         return bool(self.recipe) or self.net is ZOO["mlp"] or (isinstance(config, ModelConfig) and config.name == "mlp")
 
     @property
-    def _given(self) -> Choices:
+    def _given(self) -> FitComponents:
         loss, optimizer, schedule = (
             cast(Any, None if isinstance(v, Mapping) else v) for v in (self.loss, self.optimizer, self.schedule)
         )
-        return Choices(loss, optimizer, schedule, self.training, self.callbacks)
+        return FitComponents(loss, optimizer, schedule, self.training, self.callbacks)
 
     @property
-    def computed(self) -> dict[str, Any]:
+    def weight_affecting_components(self) -> dict[str, Any]:
         """The components that affect the trained weights, by configuration section."""
         sections = self.chosen._asdict() | (self._overrides if self.recipe else {})
         return {section: value for section, value in sections.items() if section != "callbacks"}
@@ -120,7 +128,7 @@ class FitSettings:
             raise ConfigError("Training needs targets: name their column in DataSpec.label (data.label).")
         return spec
 
-    def task(self, info: DataInfo, workers: int, known: Settings | None = None) -> tuple[Task, Sequence[Callback]]:
+    def task(self, info: DataInfo, workers: int, known: Settings | None = None) -> tuple[FitSpec, Sequence[Callback]]:
         """Build the model for the data, and return the description of the fit with its callbacks.
 
         Args:
@@ -144,9 +152,9 @@ class FitSettings:
         assert schedule is not None
         workers = training.virtual_workers or workers
         if self.scale_lr and workers > 1:
-            optimizer = changed("optimizer", optimizer, {"lr": optimizer.lr * workers})
+            optimizer = apply_overrides("optimizer", optimizer, {"lr": optimizer.lr * workers})
         model, metric_set, info = _build_model(net, loss, metrics, info)
-        return Task(uuid.uuid4().hex, model, optimizer, training, info, metric_set, schedule), callbacks
+        return FitSpec(uuid.uuid4().hex, model, optimizer, training, info, metric_set, schedule), callbacks
 
     @property
     def _overrides(self) -> dict[str, Table]:
@@ -154,14 +162,17 @@ class FitSettings:
         sections = {"optimizer": self.optimizer, "schedule": self.schedule}
         return {section: value for section, value in sections.items() if isinstance(value, Mapping)}
 
-    def _apply_defaults(self, chosen: Choices) -> Choices:
+    def _apply_defaults(self, chosen: FitComponents) -> FitComponents:
         """Fill in defaults for unset components, then apply the optimizer and schedule overrides."""
         filled = chosen.filled()
-        new = {section: changed(section, getattr(filled, section), keys) for section, keys in self._overrides.items()}
+        new = {
+            section: apply_overrides(section, getattr(filled, section), keys)
+            for section, keys in self._overrides.items()
+        }
         return filled._replace(**new)
 
 
-def named(section: str, value: Any, source: str = "fit") -> Any:
+def resolve_component(section: str, value: Any, source: str = "fit") -> Any:
     """Convert a name or dict to the object of a configuration section. Objects are returned unchanged.
 
     An optimizer or schedule dict without a name is validated and returned as is, to be applied to the default later.
@@ -179,9 +190,9 @@ def named(section: str, value: Any, source: str = "fit") -> Any:
     if not isinstance(value, str | Mapping):
         return value
     if section in UNNAMED and isinstance(value, Mapping) and "name" not in value:
-        changed(section, UNNAMED[section], value, source, python=True)  # validates before the data is read
+        apply_overrides(section, UNNAMED[section], value, source, python=True)  # validates before the data is read
         return value
-    return SCHEMA.convert(SECTIONS[section], value, Where(source, section, python=True))
+    return SCHEMA.convert(SECTIONS[section], value, ConfigLocation(source, section, python=True))
 
 
 def resolve_training(value: Training | Mapping[str, Any] | None) -> Training:
@@ -200,9 +211,9 @@ def resolve_callbacks(value: object) -> tuple[Callback, ...]:
     return cast(tuple[Callback, ...], callbacks)
 
 
-def loss_for(spec: DataSpec, loss: Any) -> Loss | None:
+def resolve_loss(spec: DataSpec, loss: Any) -> Loss | None:
     """Resolve the loss argument. If it is None, return MSE for regression and None for classification."""
-    return named("loss", loss) or (MSE() if spec.target == "values" else None)
+    return resolve_component("loss", loss) or (MSE() if spec.target == "values" else None)
 
 
 def _build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo) -> tuple[Model, MetricSet, DataInfo]:
@@ -216,7 +227,7 @@ def _build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo
         loss = loss if info.labels is None else loss.for_classes(info.labels.classes, info.class_counts)
         built = _build_network(net, info, outputs)
         check_inputs_are_read(built, info)
-        if info.target_scale is not None and can_standardize(loss) and gives_any_value(built):
+        if info.target_scale is not None and can_standardize(loss) and has_affine_output(built):
             loss = standardized(loss, *info.target_scale)
         else:
             info = replace(info, target_scale=None)
@@ -225,7 +236,9 @@ def _build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo
         loss.check(model.out_shape, classes, None if info.labels is not None else info.target_shape)
         return model, MetricSet(loss, tuple(metrics) or default_metrics(loss), model.out_shape), info
     except ValueError as e:
-        labels = "" if info.labels is None else f" The {len(info.labels.classes)} classes are {info.labels.listed}."
+        labels = (
+            "" if info.labels is None else f" The {len(info.labels.classes)} classes are {info.labels.label_preview}."
+        )
         raise ConfigError(f"The model does not fit the data, whose samples have shape {info.shape}: {e}{labels}") from e
 
 

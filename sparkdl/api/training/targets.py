@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
-from sparkdl.api.sources import arrow_rows, is_spark_frame
+from sparkdl.api.sources import is_spark_frame, to_arrow_table
 from sparkdl.data import DataSpec
-from sparkdl.data.io.arrow import is_list, is_text, plain
+from sparkdl.data.io.arrow import is_list, is_text, logical_type
 from sparkdl.data.io.files import find_format, open_files
 from sparkdl.data.io.normalize import normalize_layout, normalize_string
 from sparkdl.errors import ConfigError, DataError
@@ -64,11 +64,11 @@ def _collect_spark_tags(df: DataFrame, name: str) -> set[str] | None:
     """Return up to MAX_TAGS + 1 distinct tags, or None if the column does not hold lists of strings."""
     from pyspark.sql import functions as F
 
-    from sparkdl.data.spark.columns import named_column
+    from sparkdl.data.spark.columns import quote_column
 
     if [dtype for column, dtype in df.dtypes if column == name] != ["array<string>"]:
         return None
-    tags = df.select(F.explode(named_column(name))).dropna().distinct()
+    tags = df.select(F.explode(quote_column(name))).dropna().distinct()
     return {row[0] for row in tags.limit(MAX_TAGS + 1).collect()}
 
 
@@ -76,7 +76,7 @@ def _collect_local_tags(batches: Iterable[pa.RecordBatch], name: str) -> set[str
     """Like `_collect_spark_tags`, for Arrow batches."""
     tags: set[str] | None = None
     for batch in batches:
-        dtype = plain(batch[name].type) if batch.schema.names.count(name) == 1 else pa.null()
+        dtype = logical_type(batch[name].type) if batch.schema.names.count(name) == 1 else pa.null()
         if not (is_list(dtype) and is_text(dtype.value_type)):
             break
         tags = {*(tags or ()), *normalize_layout(batch[name]).flatten().unique().drop_null().to_pylist()}
@@ -88,7 +88,7 @@ def _collect_local_tags(batches: Iterable[pa.RecordBatch], name: str) -> set[str
 def _read_label(data: Any, spec: DataSpec, *, parse_text: bool) -> Iterable[pa.RecordBatch]:
     """Read the label column of local data. Text files take a pass of type inference, so only if `parse_text`."""
     if not isinstance(data, str | os.PathLike):
-        batches: list[pa.RecordBatch] = arrow_rows(data, spec.label_columns).to_batches()
+        batches: list[pa.RecordBatch] = to_arrow_table(data, spec.label_columns).to_batches()
         return batches
     try:
         file_format = find_format(data)

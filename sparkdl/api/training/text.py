@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from sparkdl import nn
 from sparkdl._typing import Shape
 from sparkdl.api.training import finetune
-from sparkdl.api.training.presets import Choices, TabularRecipe
+from sparkdl.api.training.presets import FitComponents, TabularRecipe
 from sparkdl.data import DataInfo, DataSpec, SparseVector
 from sparkdl.data.tabular.column_types import PretrainedKind
 from sparkdl.data.text.encoders import list_encoder_features
@@ -65,7 +65,9 @@ def list_tuned_encoders(info: DataInfo) -> list[Encoder]:
     return [feature.kind.get_encoder() for feature in list_encoder_features(info) if feature.kind.is_tuned]
 
 
-def apply_preset(recipe: TabularRecipe, info: DataInfo, chosen: Choices, known: Settings | None) -> tuple[Choices, Any]:
+def apply_preset(
+    recipe: TabularRecipe, info: DataInfo, chosen: FitComponents, known: Settings | None
+) -> tuple[FitComponents, Any]:
     """Return the hyperparameters and the network builder of the default model.
 
     Data with a tuned encoder, or with nothing but text, images and sparse vectors, gets a shallow network and its own
@@ -127,7 +129,7 @@ def _uses_text_preset(spec: DataSpec) -> bool:
     return _has_tuned(spec) or all(isinstance(kind, PretrainedKind | SparseVector) for kind in kinds)
 
 
-def _complete(chosen: Choices, info: DataInfo, lr: float) -> Choices:
+def _complete(chosen: FitComponents, info: DataInfo, lr: float) -> FitComponents:
     """Fill in Adam with cosine decay, and a batch size and number of epochs that suit the data."""
     training, rows = chosen.training, info.train_rows
     if isinstance(training.batch_size, DefaultInt):

@@ -11,20 +11,20 @@ from typing import TypeVar
 
 from pyspark.sql import SparkSession
 
-from sparkdl.backends.base import Pace, Remote, Shards, Slots
+from sparkdl.backends.base import AdaptiveTimeout, BroadcastRef, Shards, Slots
 from sparkdl.backends.spark.broadcast import SharedValue
-from sparkdl.backends.spark.errors import is_missing_shard, own_error, readable_errors
-from sparkdl.backends.spark.hadoop_fs import files_for
-from sparkdl.backends.spark.watchdog import ThreadJobs, Watch
+from sparkdl.backends.spark.errors import is_missing_shard, translate_spark_error, translate_spark_errors
+from sparkdl.backends.spark.hadoop_fs import get_session_filesystem
+from sparkdl.backends.spark.watchdog import JobWatchdog, ThreadJobs
 from sparkdl.data import Handle, Placement
 from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS
 from sparkdl.data.spark.handles import freeze_modules
 from sparkdl.data.spark.materialize import SparkShards
-from sparkdl.data.spark.session import use_own_python
+from sparkdl.data.spark.session import use_driver_python
 from sparkdl.errors import TrainingError
 from sparkdl.storage.files import Files
 
-__all__ = ["AnySparkBackend"]
+__all__ = ["BaseSparkBackend"]
 
 log = logging.getLogger(__name__)
 
@@ -34,13 +34,13 @@ REBUILDS = 2  # times that lost shards are rewritten within one job
 RETRIES = 3  # retries of a job with a hung worker
 
 
-class AnySparkBackend(ABC):
+class BaseSparkBackend(ABC):
     """Run Spark jobs over a fit's shards, retrying when a shard is lost or a worker hangs."""
 
     def __init__(self, spark: SparkSession) -> None:
         self._spark = spark
         self._missed_shard = False  # once a task has run away from its shard, locality is no longer relied on
-        use_own_python(spark)
+        use_driver_python(spark)
 
     @abstractmethod
     def shared(self, value: T) -> SharedValue[T]:
@@ -51,7 +51,9 @@ class AnySparkBackend(ABC):
         """Return a tracker that can monitor and cancel the Spark jobs that this thread starts."""
 
     @abstractmethod
-    def sum_of(self, shards: SparkShards, fn: Callable[[Handle], T], plus: Callable[[T, T], T], depth: int) -> T:
+    def run_aggregation_job(
+        self, shards: SparkShards, fn: Callable[[Handle], T], plus: Callable[[T, T], T], depth: int
+    ) -> T:
         """Run one tree aggregation job, without retries."""
 
     @abstractmethod
@@ -59,7 +61,7 @@ class AnySparkBackend(ABC):
         """Return the current task slots."""
 
     @abstractmethod
-    def slots_meanwhile(self) -> int | None:
+    def poll_slot_count(self) -> int | None:
         """Return the total slot count while ranks are running, or None if it cannot be queried then."""
 
     @abstractmethod
@@ -73,10 +75,10 @@ class AnySparkBackend(ABC):
 
     def files(self, path: str) -> Files:
         """Return the file system with which the driver accesses `path`."""
-        return files_for(path, self._spark)
+        return get_session_filesystem(path, self._spark)
 
     @contextmanager
-    def share(self, value: T) -> Iterator[Remote[T]]:
+    def share(self, value: T) -> Iterator[BroadcastRef[T]]:
         """Share `value` with the tasks while the context is open.
 
         Cleanup errors are only logged: if Spark has exited, as after Ctrl-C, they would hide the real exception.
@@ -96,16 +98,16 @@ class AnySparkBackend(ABC):
         fn: Callable[[Handle], T],
         plus: Callable[[T, T], T],
         depth: int,
-        pace: Pace | None = None,
+        pace: AdaptiveTimeout | None = None,
     ) -> T:
         """Apply `fn` to every shard and reduce the results, with retries. See `Backend.tree_aggregate`."""
         assert isinstance(shards, SparkShards)
-        pace, rebuilds, retries = pace or Pace(), 0, 0
+        pace, rebuilds, retries = pace or AdaptiveTimeout(), 0, 0
         while True:
-            watch = Watch(self.thread_jobs(), pace, pace.timeout_s if retries else pace.patience_s())
+            watch = JobWatchdog(self.thread_jobs(), pace, pace.timeout_s if retries else pace.patience_s())
             try:
                 with watch:
-                    return self.sum_of(shards, functools.partial(_call_and_freeze, fn), plus, depth)
+                    return self.run_aggregation_job(shards, functools.partial(_call_and_freeze, fn), plus, depth)
             except SPARK_ERRORS as e:
                 if watch.frozen is not None and retries < RETRIES:
                     retries += 1
@@ -116,14 +118,14 @@ class AnySparkBackend(ABC):
                     ) from e
                 elif is_missing_shard(e) and rebuilds < REBUILDS:
                     rebuilds += 1
-                    self.heal(shards, missing=True)
+                    self.rebuild_shards(shards, missing=True)
                 else:
-                    raise own_error(e) from e
+                    raise translate_spark_error(e) from e
 
-    def heal(self, shards: Shards, missing: bool = True) -> None:
+    def rebuild_shards(self, shards: Shards, missing: bool = True) -> None:
         """Rebuild all shards if one is `missing`, otherwise only those of lost executors."""
         assert isinstance(shards, SparkShards)
-        with readable_errors():
+        with translate_spark_errors():
             if not missing:
                 try:
                     shards.complete()
@@ -139,11 +141,11 @@ class AnySparkBackend(ABC):
     def spread(self, shards: Shards, placement: Placement | int) -> SparkShards:
         """Read the data again and shard it for a new placement or shard count."""
         assert isinstance(shards, SparkShards)
-        with readable_errors():
+        with translate_spark_errors():
             return shards.over(Placement.of(placement) if isinstance(placement, int) else placement)
 
 
-def _describe_timeout(watch: Watch) -> str:
+def _describe_timeout(watch: JobWatchdog) -> str:
     return f"{watch.frozen} did not finish its task within {watch.patience_s:.0f} s"
 
 

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 import numpy as np
 from pyspark.sql import SparkSession
 
-from sparkdl.backends.spark.connect.values import share_by_connect
-from sparkdl.backends.spark.serialization import content, from_bytes, from_file, to_bytes
-from sparkdl.data.spark.session import is_connect, use_own_python
+from sparkdl.backends.spark.connect.values import broadcast_via_connect
+from sparkdl.backends.spark.serialization import from_bytes, from_file, hash_content, to_bytes
+from sparkdl.data.spark.session import is_connect, use_driver_python
 
 if TYPE_CHECKING:
     from pyspark import Broadcast  # absent from the Connect-only client package
 
-__all__ = ["BroadcastValue", "SharedValue", "share", "share_once"]
+__all__ = ["BroadcastValue", "SharedValue", "broadcast_cached", "share"]
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -77,9 +77,9 @@ _driver_cache_lock = threading.Lock()
 
 def share(spark: SparkSession, value: T) -> SharedValue[T]:
     """Make a value available to the tasks of a session."""
-    use_own_python(spark)
+    use_driver_python(spark)
     if is_connect(spark):
-        return share_by_connect(spark, value)
+        return broadcast_via_connect(spark, value)
     context = spark.sparkContext
     if isinstance(value, np.ndarray):
         return BroadcastValue(context.broadcast(value), None)
@@ -87,14 +87,14 @@ def share(spark: SparkSession, value: T) -> SharedValue[T]:
     return BroadcastValue(broadcast, int(broadcast._jbroadcast.id()))
 
 
-def share_once(spark: SparkSession, value: T) -> SharedValue[T]:
+def broadcast_cached(spark: SparkSession, value: T) -> SharedValue[T]:
     """Share a value that is never destroyed explicitly, reusing an earlier broadcast with the same content.
 
     This keeps a stream that scores every batch from filling the driver's disk with model copies. Spark removes a value
     once no query refers to it and `MAX_KEPT` newer values have been shared.
     """
     session: Any = spark  # a Connect session has an id but no SparkContext
-    key = session._session_id if is_connect(spark) else session.sparkContext.applicationId, content(value)
+    key = session._session_id if is_connect(spark) else session.sparkContext.applicationId, hash_content(value)
     with _driver_cache_lock:
         if key not in _driver_cache:
             _driver_cache[key] = share(spark, value)

@@ -9,34 +9,34 @@ from contextlib import contextmanager
 from sparkdl import errors
 from sparkdl.backends.errors import DriverUnreachableError
 from sparkdl.data import ShardMissing
-from sparkdl.data.spark.errors import SPARK_ERRORS, readable
+from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.errors import SparkdlError, TrainingError
 
-__all__ = ["is_missing_shard", "own_error", "readable_errors"]
+__all__ = ["is_missing_shard", "translate_spark_error", "translate_spark_errors"]
 
 OWN = re.compile(r"^sparkdl\.errors\.(\w+): ", re.MULTILINE)
 
 
 @contextmanager
-def readable_errors() -> Iterator[None]:
+def translate_spark_errors() -> Iterator[None]:
     """Re-raise a Spark job failure as the worker's sparkdl exception, or as a TrainingError with the cause."""
     try:
         yield
     except SPARK_ERRORS as e:
-        raise own_error(e) from e
+        raise translate_spark_error(e) from e
 
 
-def own_error(error: Exception) -> Exception:
+def translate_spark_error(error: Exception) -> Exception:
     """Convert a Spark job failure to a sparkdl exception. Other exceptions are returned unchanged."""
     if not isinstance(error, SPARK_ERRORS):
         return error
     if _was_raised(DriverUnreachableError, error):
-        return DriverUnreachableError(readable(error))
+        return DriverUnreachableError(summarize_error(error))
     kinds = OWN.findall(str(error))
     kind = getattr(errors, kinds[-1], None) if kinds else None
     if isinstance(kind, type) and issubclass(kind, SparkdlError):
-        return kind(readable(error))
-    return TrainingError(f"a Spark job failed: {readable(error)}")
+        return kind(summarize_error(error))
+    return TrainingError(f"a Spark job failed: {summarize_error(error)}")
 
 
 def is_missing_shard(error: Exception) -> bool:

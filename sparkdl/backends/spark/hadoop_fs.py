@@ -25,7 +25,7 @@ from sparkdl.storage.files import (
     PathIsFolderError,
     PathNotFoundError,
     StorageError,
-    aside,
+    make_temporary_path,
     warn_unsafe_locks,
 )
 from sparkdl.storage.filesystems import OBJECT_SCHEMES, S3_SCHEMES, is_remote, open_files
@@ -35,7 +35,7 @@ try:
 except ImportError:  # Spark Connect clients may not have py4j
     Py4JJavaError = OSError
 
-__all__ = ["HadoopFiles", "files_for", "spark_path"]
+__all__ = ["HadoopFiles", "get_session_filesystem", "spark_path"]
 
 # With this option, recent S3A versions create files with a conditional PUT (HADOOP-19256). Others ignore it.
 CONDITIONAL = "fs.option.create.conditional.overwrite"
@@ -60,7 +60,7 @@ STANDARD_PROVIDERS = re.compile(
 STATUS = re.compile(r"Status\{path=(.*?); isDirectory=false; length=(\d+);.*?; modification_time=(\d+);", re.DOTALL)
 
 
-def files_for(path: str, spark: SparkSession | None = None) -> Files:
+def get_session_filesystem(path: str, spark: SparkSession | None = None) -> Files:
     """Return the `Files` implementation for a path, as seen from a Spark session.
 
     A classic session uses Hadoop, with three exceptions. The local disk is accessed directly. So is an object store
@@ -191,7 +191,7 @@ class HadoopFiles:
         return True
 
     def write_bytes(self, path: str, data: bytes) -> None:
-        temporary = aside(path)
+        temporary = make_temporary_path(path)
         with tempfile.TemporaryDirectory() as scratch, _translate_errors(path):
             original = os.path.join(scratch, "data")
             with open(original, "wb") as f:

@@ -22,7 +22,7 @@ from pyspark import TaskContext
 from sparkdl.backends.base import Endpoint, GroupId, Member, StartProgress
 from sparkdl.backends.errors import DriverUnreachableError
 from sparkdl.backends.rendezvous import connect_member
-from sparkdl.backends.spark.errors import own_error
+from sparkdl.backends.spark.errors import translate_spark_error
 from sparkdl.comm import AllGather, Transport, TransportOptions
 from sparkdl.data import Handle
 from sparkdl.errors import TrainingError
@@ -136,7 +136,7 @@ class PeerJob(ABC):
     def wait(self) -> None:
         self._thread.join()
         if self._error is not None:
-            error = own_error(self._error)
+            error = translate_spark_error(self._error)
             raise error from (error.__cause__ if error is self._error else self._error)
 
     def cancel(self) -> None:

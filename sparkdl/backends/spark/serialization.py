@@ -17,7 +17,7 @@ from pyspark import cloudpickle
 
 from sparkdl.errors import InvalidValueError
 
-__all__ = ["content", "from_bytes", "from_file", "to_bytes"]
+__all__ = ["from_bytes", "from_file", "hash_content", "to_bytes"]
 
 MAGIC = b"sparkdl\x01"
 ALIGNED = 64
@@ -61,7 +61,7 @@ def from_bytes(data: Any) -> Any:
     return pickle.loads(pickled, buffers=[_ensure_aligned(memory[offset : offset + size]) for offset, size in others])
 
 
-def content(value: Any) -> str:
+def hash_content(value: Any) -> str:
     """Return the SHA-256 digest of a value's serialized form."""
     digest = hashlib.sha256()
     for part in _pickle_with_buffers(value):

@@ -13,10 +13,10 @@ from typing import Protocol
 
 from typing_extensions import Self
 
-from sparkdl.backends.base import Pace
+from sparkdl.backends.base import AdaptiveTimeout
 from sparkdl.data.spark.errors import SPARK_ENDED
 
-__all__ = ["BLOCKED", "SCALE_UP_S", "ThreadJobs", "Watch"]
+__all__ = ["BLOCKED", "SCALE_UP_S", "JobWatchdog", "ThreadJobs"]
 
 
 LOOK_S = 2.0  # polling interval; shorter jobs are never polled
@@ -52,7 +52,7 @@ class ThreadJobs(Protocol):
         """Wait for cancelled tasks to exit, and replace unresponsive executors if possible."""
 
 
-class Watch:
+class JobWatchdog:
     """A context that cancels this thread's Spark jobs if no running task finishes for `patience_s`.
 
     Task durations are recorded in `pace`. Time is counted in polls, so a suspended driver does not cause a timeout.
@@ -61,7 +61,7 @@ class Watch:
         frozen: Description of the hung workers, or None if nothing was cancelled.
     """
 
-    def __init__(self, jobs: ThreadJobs, pace: Pace, patience_s: float) -> None:
+    def __init__(self, jobs: ThreadJobs, pace: AdaptiveTimeout, patience_s: float) -> None:
         self.frozen: str | None = None
         self.patience_s = patience_s
         self._jobs, self._pace = jobs, pace

@@ -15,9 +15,9 @@ from collections.abc import Sequence
 
 from pyspark.sql import SparkSession
 
-from sparkdl.cli.command import add_config_options, add_master_option, create_parser, session
+from sparkdl.cli.command import add_config_options, add_master_option, create_parser, start_session
 from sparkdl.config import load
-from sparkdl.data.spark.errors import SPARK_ENDED, readable
+from sparkdl.data.spark.errors import SPARK_ENDED, summarize_error
 from sparkdl.doctor import CheckResult, Diagnosis, examine
 
 START_TIMEOUT_S = 90.0
@@ -57,7 +57,7 @@ def _start_session(master: str | None) -> SparkSession | CheckResult:
 
     def start() -> None:
         try:
-            outcome.append(session("sparkdl doctor", master))
+            outcome.append(start_session("sparkdl doctor", master))
         except Exception as e:
             outcome.append(_check_java() or _describe_spark_failure(e, master))
 
@@ -73,7 +73,7 @@ def _start_session(master: str | None) -> SparkSession | CheckResult:
 
 def _describe_spark_failure(error: Exception, master: str | None) -> CheckResult:
     remedy = f"check that {master or 'spark.master'} is correct, running and reachable from this machine"
-    return CheckResult("Spark", "error", " ".join(readable(error).split()), remedy)
+    return CheckResult("Spark", "error", " ".join(summarize_error(error).split()), remedy)
 
 
 def _check_java() -> CheckResult | None:

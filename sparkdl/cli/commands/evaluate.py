@@ -10,16 +10,16 @@ import json
 from collections.abc import Sequence
 
 import sparkdl
-from sparkdl.api._filesystem import files_at
+from sparkdl.api._filesystem import resolve_filesystem
 from sparkdl.cli.command import (
     add_master_option,
     add_model_options,
     add_reader_options,
     create_parser,
     import_code,
-    session,
+    start_session,
 )
-from sparkdl.cli.predicting import read_for
+from sparkdl.cli.predicting import read_for_model
 from sparkdl.storage.records import write_json
 
 
@@ -41,10 +41,10 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 
 def run(args: argparse.Namespace) -> int:
     """Evaluate the model and print one metric per line."""
-    spark = session("sparkdl evaluate", args.master)
+    spark = start_session("sparkdl evaluate", args.master)
     import_code(args.allow_code)
     model = sparkdl.load(args.model)
-    data = read_for(model.data, spark, args.data, args.format, args.option)
+    data = read_for_model(model.data, spark, args.data, args.format, args.option)
     metrics = model.evaluate(data)
     for name, value in metrics.items():
         print(f"{name} {value:.6g}" if isinstance(value, float) else f"{name} {json.dumps(value)}")
@@ -54,5 +54,5 @@ def run(args: argparse.Namespace) -> int:
             print(f"\n{analysis}")
             metrics[name] = analysis.to_json()
     if args.json is not None:
-        write_json(files_at(args.json), args.json, metrics)
+        write_json(resolve_filesystem(args.json), args.json, metrics)
     return 0

@@ -14,7 +14,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from sparkdl.cli.autoconfig import add_data_options, infer_config
-from sparkdl.cli.command import create_parser, session
+from sparkdl.cli.command import create_parser, start_session
 from sparkdl.config import DataConfig
 from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError
@@ -37,7 +37,9 @@ def run(args: argparse.Namespace) -> int:
     target = Path(args.output)
     if target.exists() and not args.overwrite:
         raise ConfigError(f"{target} already exists. Choose another --output, or pass --overwrite.")
-    spark = session("sparkdl init", args.master) if args.master or args.format not in FORMATS_WITHOUT_SPARK else None
+    spark = (
+        start_session("sparkdl init", args.master) if args.master or args.format not in FORMATS_WITHOUT_SPARK else None
+    )
     data = DataConfig(DataSpec(("",), args.label), args.data, format=args.format, options=args.option)
     inferred = infer_config(args, spark, data)
     data = replace(data, train=_rebase_path(args.data, target.parent), test=_rebase_path(args.test, target.parent))

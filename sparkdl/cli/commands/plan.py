@@ -1,7 +1,7 @@
 """Recommend a strategy and a worker count for a configuration, and estimate the time per epoch.
 
 Short Spark jobs measure the compute and network speed of the executors. With --links, a [simulate] section or
-training.master, the plan is for a hypothetical cluster, and the step time is measured on this machine.
+training.backend, the plan is for a hypothetical cluster, and the step time is measured on this machine.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ import argparse
 import json
 from collections.abc import Sequence
 
-from sparkdl.cli.command import add_config_options, add_master_option, create_parser, session, sizes
-from sparkdl.cli.job import sources
+from sparkdl.cli.command import add_config_options, add_master_option, create_parser, parse_worker_counts, start_session
+from sparkdl.cli.job import open_splits
 from sparkdl.config import load
 from sparkdl.planner import plan
 from sparkdl.train import Progress
@@ -21,7 +21,9 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     """Parse the arguments of `sparkdl plan`."""
     parser = create_parser(__doc__, prog="sparkdl plan")
     parser.add_argument("conf", help="TOML configuration file")
-    parser.add_argument("--workers", type=sizes, default=(), metavar="N,N", help="worker counts: 8,64 or 1..512")
+    parser.add_argument(
+        "--workers", type=parse_worker_counts, default=(), metavar="N,N", help="worker counts: 8,64 or 1..512"
+    )
     parser.add_argument("--links", metavar="FILE", help="network speeds to assume (sets simulate.link_file)")
     parser.add_argument("--plot", metavar="FILE", help="plot throughput and efficiency to a .png, .svg or .pdf file")
     parser.add_argument("--json", action="store_true", help="print the plan as JSON")
@@ -34,11 +36,11 @@ def run(args: argparse.Namespace) -> int:
     """Print the plan, and plot it if requested."""
     overrides = [*args.set, *([f"simulate.link_file={args.links}"] if args.links else [])]
     config = load(args.conf, overrides, args.allow_code)
-    hypothetical = config.training.master or any(key.startswith("simulate") for key in config.given)
-    spark = None if hypothetical else session("sparkdl plan", args.master)
+    hypothetical = config.training.backend or any(key.startswith("simulate") for key in config.given)
+    spark = None if hypothetical else start_session("sparkdl plan", args.master)
     with Progress() as progress:
         progress.phase("planning; the measurements may take a minute")
-        result = plan(config, None if spark is None else sources(config.data, spark)[0], workers=args.workers)
+        result = plan(config, None if spark is None else open_splits(config.data, spark)[0], workers=args.workers)
     if args.plot is not None:
         result.plot(args.plot)
     print(json.dumps(result.to_json(), indent=1) if args.json else result)

@@ -22,9 +22,9 @@ from sparkdl.cli.command import (
     create_parser,
     import_code,
     parse_columns,
-    session,
+    start_session,
 )
-from sparkdl.cli.predicting import Output, read_for, write
+from sparkdl.cli.predicting import Output, read_for_model, write
 from sparkdl.errors import ConfigError
 from sparkdl.storage.filesystems import is_within
 
@@ -94,7 +94,7 @@ def _score_files(args: argparse.Namespace) -> str:
     for source in (args.model,) if in_place or args.partition_by else (args.model, args.data):
         if is_within(source, args.out):
             raise ConfigError(f"Writing to {args.out} would delete {source}. Choose another output path.")
-    spark = session("sparkdl predict", args.master)
+    spark = start_session("sparkdl predict", args.master)
     inferred = None if args.output_format else FILE_FORMATS.get(posixpath.splitext(args.out)[1].lower())
     output = Output(
         args.out,
@@ -109,7 +109,7 @@ def _score_files(args: argparse.Namespace) -> str:
     model = sparkdl.load(args.model)
     model = model.quantized() if args.int8 else model
     model = model.tolerant() if args.skip_invalid else model
-    rows = read_for(model.data, spark, args.data, args.format, args.option)
+    rows = read_for_model(model.data, spark, args.data, args.format, args.option)
     scored = model.transform(
         rows,
         args.prediction,
@@ -131,7 +131,7 @@ def _score_files(args: argparse.Namespace) -> str:
 def _score_partition(args: argparse.Namespace) -> str:
     from sparkdl.lake import Registry, ServedModel, score_partition
 
-    spark = session("sparkdl predict", args.master)
+    spark = start_session("sparkdl predict", args.master)
     model = ServedModel(Registry.at(args.registry, args.name), args.int8, args.skip_invalid)
     version, rows = score_partition(
         model,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from sparkdl.cli.registry import add_registry_commands, registry_text
+from sparkdl.cli.registry import add_registry_commands, run_registry_command
 
 
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:
@@ -15,5 +15,5 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 
 def run(args: argparse.Namespace) -> int:
     """Run the registry subcommand and print its output."""
-    print(registry_text(args))
+    print(run_registry_command(args))
     return 0

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import sparkdl
-from sparkdl.api._filesystem import files_at
+from sparkdl.api._filesystem import resolve_filesystem
 from sparkdl.api.inspection.report import ModelReport
 from sparkdl.cli.command import add_model_options, create_parser, import_code
 from sparkdl.cli.saving import REPORT
@@ -38,7 +38,7 @@ def run(args: argparse.Namespace) -> int:
 
 def _read_fits(path: str) -> list[dict[str, Any]]:
     page = path if path.endswith(".html") else posixpath.join(path, REPORT)
-    files = files_at(page)
+    files = resolve_filesystem(page)
     if not files.exists(page):
         return [dict(fit) for fit in sparkdl.load(path).report().fits]
     try:

@@ -13,8 +13,8 @@ from contextlib import suppress
 from datetime import datetime, timezone
 
 from sparkdl._compat import warn_deprecated
-from sparkdl.api._filesystem import files_at
-from sparkdl.cli.command import add_config_options, add_master_option, create_parser, session
+from sparkdl.api._filesystem import resolve_filesystem
+from sparkdl.cli.command import add_config_options, add_master_option, create_parser, start_session
 from sparkdl.config import Config, load
 from sparkdl.credentials import redact_text
 from sparkdl.errors import ConfigError, DataError
@@ -53,7 +53,7 @@ def run(args: argparse.Namespace) -> int:
     if args.first is not None and (args.dry_run or args.from_scratch):
         raise ConfigError("--dry-run and --from-scratch cannot be used in a backfill. Use --as-of instead of --from.")
     config = load(args.conf, args.set, args.allow_code)
-    spark = session("sparkdl retrain", args.master)
+    spark = start_session("sparkdl retrain", args.master)
     started = datetime.now(timezone.utc).isoformat(timespec="seconds")
     if args.as_of is not None:
         try:
@@ -84,7 +84,7 @@ def _find_record(config: Config, since: str) -> RunRecord | None:
 
 def _write_record(record: RunRecord | None, path: str | None) -> None:
     if record is not None and path is not None:  # schedulers read a plain path from the driver's disk
-        write_json(files_at(path) if is_remote(path) else LocalFiles(), path, record)
+        write_json(resolve_filesystem(path) if is_remote(path) else LocalFiles(), path, record)
 
 
 def _report(result: RetrainResult | DataError, json_path: str | None) -> int:

@@ -11,16 +11,18 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
-from sparkdl.cli.command import add_config_options, create_parser, sizes
+from sparkdl.cli.command import add_config_options, create_parser, parse_worker_counts
 from sparkdl.config import load
-from sparkdl.planner.scaling import scaling_rows, table
+from sparkdl.planner.scaling import format_scaling_table, scaling_rows
 
 
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     """Parse the arguments of `sparkdl simulate`."""
     parser = create_parser(__doc__, prog="sparkdl simulate")
     parser.add_argument("conf", nargs="+", help="TOML configuration files to compare")
-    parser.add_argument("--workers", type=sizes, default="1..512", metavar="N,N", help="worker counts: 8,64 or 1..512")
+    parser.add_argument(
+        "--workers", type=parse_worker_counts, default="1..512", metavar="N,N", help="worker counts: 8,64 or 1..512"
+    )
     parser.add_argument("--plot", metavar="FILE", help="plot throughput and efficiency to a .png, .svg or .pdf file")
     parser.add_argument("--json", action="store_true", help="print the results as JSON")
     add_config_options(parser)
@@ -35,7 +37,7 @@ def run(args: argparse.Namespace) -> int:
     rows = [
         row for name, config in zip(names, configs, strict=True) for row in scaling_rows(name, config, args.workers)
     ]
-    print(json.dumps([row._asdict() for row in rows], indent=1) if args.json else table(rows))
+    print(json.dumps([row._asdict() for row in rows], indent=1) if args.json else format_scaling_table(rows))
     if args.plot is not None:
         from sparkdl.planner.plot import plot
 

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 from sparkdl.cli import job
 from sparkdl.cli.autoconfig import add_data_options, infer_config
-from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_option, create_parser, session
+from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_option, create_parser, start_session
 from sparkdl.cli.saving import check_output
 from sparkdl.config import Config, load
 from sparkdl.train import INTERRUPTED
@@ -48,7 +48,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 def run(args: argparse.Namespace) -> int:
     """Train and print the network summary, the final metrics and the output paths."""
     config = load(args.conf, args.set, args.allow_code) if args.conf else _configure_from_data(args)
-    spark = None if config.training.master else session("sparkdl train", args.master)
+    spark = None if config.training.backend else start_session("sparkdl train", args.master)
     if args.verbose:
         print(job.format_config(config))
     outcome = job.train(config, spark, on_start=lambda task: print(job.format_network(task, args.verbose), flush=True))
@@ -65,7 +65,7 @@ def _configure_from_data(args: argparse.Namespace) -> Config:
     prefixes = ("training.", "output.", *(f"data.{key}" for key in data_keys))
     overrides = [override for override in args.set if override.startswith(prefixes)]
     draft = load(None, overrides, defaults={"data": {"features": [""]}})
-    spark = None if draft.training.master else session("sparkdl train", args.master)
+    spark = None if draft.training.backend else start_session("sparkdl train", args.master)
     check_output(draft.output)
     inferred = infer_config(args, spark, draft.data)
     config = load(None, args.set, args.allow_code, defaults=inferred.to_dict())

@@ -8,10 +8,10 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_option, create_parser, session
+from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_option, create_parser, start_session
 from sparkdl.cli.tuning import run_tuning
 from sparkdl.config import load
-from sparkdl.tuning.results import trial_line
+from sparkdl.tuning.results import format_trial_line
 
 
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:
@@ -26,8 +26,8 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 def run(args: argparse.Namespace) -> int:
     """Run the search, printing each trial as it finishes and a summary at the end."""
     config = load(args.conf, args.set, args.allow_code)
-    spark = None if config.training.master else session("sparkdl tune", args.master)
-    outcome = run_tuning(config, spark, on_trial=lambda record: print(trial_line(record), flush=True))
+    spark = None if config.training.backend else start_session("sparkdl tune", args.master)
+    outcome = run_tuning(config, spark, on_trial=lambda record: print(format_trial_line(record), flush=True))
     print(f"\n{outcome.report()}")
     if outcome.job is not None:
         return 0

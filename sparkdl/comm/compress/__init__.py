@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sparkdl.comm.compress.base import Compressor, Route, Segment, Summable
 from sparkdl.comm.compress.cast import BFloat16, Float16, Int8, Uncompressed
-from sparkdl.comm.compress.exchange import Traffic, compressed_allreduce, generator_for
+from sparkdl.comm.compress.exchange import Traffic, compressed_allreduce, create_message_rng
 from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Forgetful, Memory, MomentumResidual
 from sparkdl.comm.compress.powersgd import PowerSGD
 from sparkdl.comm.compress.registry import COMPRESSORS
@@ -40,5 +40,5 @@ __all__ = [
     "Uncompressed",
     "break_even",
     "compressed_allreduce",
-    "generator_for",
+    "create_message_rng",
 ]

@@ -20,7 +20,7 @@ __all__ = [
     "Segment",
     "SumRanks",
     "Summable",
-    "finite",
+    "is_finite",
     "is_nonfinite_marker",
     "nonfinite_marker",
 ]
@@ -170,7 +170,7 @@ class Compressor(ABC):
         """
         if not v.size:
             return np.empty(0, np.uint8)
-        if not finite(v):
+        if not is_finite(v):
             return nonfinite_marker(self.nbytes(v.size, v.itemsize))
         return self.pack(v, state, rng)
 
@@ -200,7 +200,7 @@ class Summable(Compressor):
         return self.rounds(v, state, rng, lambda part: None)[0]
 
 
-def finite(vec: Array) -> bool:
+def is_finite(vec: Array) -> bool:
     """Return whether all elements of `vec` are finite."""
     return bool(np.isfinite(vec).all())
 

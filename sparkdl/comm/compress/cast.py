@@ -12,7 +12,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment
 from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Forgetful, Memory
-from sparkdl.comm.compress.packing import as_rows, concat_bytes, read_values
+from sparkdl.comm.compress.packing import concat_bytes, read_values, reshape_to_blocks
 from sparkdl.fields import COUNT
 
 __all__ = ["BFloat16", "Float16", "Int8", "Uncompressed"]
@@ -138,7 +138,7 @@ class Int8(Compressor):
         return size + 2 * itemsize * -(-size // self.block)
 
     def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
-        rows = as_rows(v, self.block, v[-1])
+        rows = reshape_to_blocks(v, self.block, v[-1])
         lo, hi = rows.min(axis=1), rows.max(axis=1)
         width = hi / LEVELS - lo / LEVELS
         # Halve the values, because hi - lo can overflow. A constant block has width 0 and all codes 0.
@@ -154,7 +154,7 @@ class Int8(Compressor):
         count = -(-out.size // self.block)
         lo, rest = read_values(message, count, out.dtype)
         width, codes = read_values(rest, count, out.dtype)
-        rows = as_rows(codes, self.block).astype(out.dtype)
+        rows = reshape_to_blocks(codes, self.block).astype(out.dtype)
         rows *= (width / 2)[:, None]
         rows += (lo / 2)[:, None]
         out += rows.reshape(-1)[: out.size] * out.dtype.type(2 * scale)

@@ -11,13 +11,13 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm.chooser import AllReducer
 from sparkdl.comm.collectives import allgather, allgatherv, allreduce
-from sparkdl.comm.compress.base import Compressor, Summable, SumRanks, finite, is_nonfinite_marker
+from sparkdl.comm.compress.base import Compressor, Summable, SumRanks, is_finite, is_nonfinite_marker
 from sparkdl.comm.compress.memory import CompressorState
-from sparkdl.comm.schedules import cuts
+from sparkdl.comm.schedules import chunk_bounds
 from sparkdl.comm.transport.base import Transport
 from sparkdl.comm.transport.metered import Metered
 
-__all__ = ["Traffic", "compressed_allreduce", "generator_for"]
+__all__ = ["Traffic", "compressed_allreduce", "create_message_rng"]
 
 RANDOM_STREAM = 0xC0  # separates this random stream from others with the same seed
 
@@ -51,7 +51,7 @@ _ExchangeResult = tuple[list[_Piece], Callable[[Array], None]]
 """The messages that sum to the result, and a function that subtracts this rank's sent values from its residual."""
 
 
-def generator_for(compressor: Compressor, seed: int, step: int, rank: int) -> np.random.Generator:
+def create_message_rng(compressor: Compressor, seed: int, step: int, rank: int) -> np.random.Generator:
     """Create the random generator for compressing one message.
 
     Args:
@@ -113,9 +113,9 @@ def compressed_allreduce(
     if compressor.route == "dense":
         reduce(vec)
         return Traffic(meter.sent_bytes, dense)
-    rng = generator_for(compressor, seed, step, t.rank)
+    rng = create_message_rng(compressor, seed, step, t.rank)
     due = compressor.memory.due(vec, state)
-    if not finite(due):
+    if not is_finite(due):
         due = np.full_like(due, np.nan)
     if isinstance(compressor, Summable):
         pieces, subtract = _exchange_by_allreduce(compressor, due, state, rng, reduce)
@@ -156,7 +156,7 @@ def _exchange_in_two_phases(
     A rank's own chunk is compressed only once, as part of the sum. A non-finite input reaches every chunk, and so every
     rank.
     """
-    bounds = cuts(due.size, t.size)
+    bounds = chunk_bounds(due.size, t.size)
     chunks = list(pairwise(bounds))
     a, b = chunks[t.rank]
     total = due[a:b].copy()

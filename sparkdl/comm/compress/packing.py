@@ -7,7 +7,7 @@ from numpy.typing import DTypeLike
 
 from sparkdl._typing import Array
 
-__all__ = ["as_rows", "concat_bytes", "pack_codes", "packed_bytes", "read_values", "unpack_codes"]
+__all__ = ["concat_bytes", "pack_codes", "packed_bytes", "read_values", "reshape_to_blocks", "unpack_codes"]
 
 
 def concat_bytes(*parts: Array) -> Array:
@@ -48,7 +48,7 @@ def unpack_codes(packed: Array, bits: int, count: int) -> Array:
     return codes[:count]
 
 
-def as_rows(v: Array, block: int, fill: float = 0) -> Array:
+def reshape_to_blocks(v: Array, block: int, fill: float = 0) -> Array:
     """Reshape a vector to rows of `block` elements, padding with `fill`. A shorter vector becomes one row."""
     block = min(block, v.size)
     missing = -v.size % block

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm.compress.base import Segment, Summable, SumRanks, finite, nonfinite_marker
+from sparkdl.comm.compress.base import Segment, Summable, SumRanks, is_finite, nonfinite_marker
 from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Memory
 from sparkdl.comm.compress.packing import concat_bytes, read_values
 from sparkdl.fields import COUNT
@@ -77,13 +77,13 @@ class PowerSGD(Summable):
         first = np.concatenate([p.reshape(-1) for p in ps] + rest)
         own_rest = first[first.size - sum(part.size for part in rest) :].copy()
         reduce(first)
-        if not finite(first):
+        if not is_finite(first):
             return nonfinite_marker(), nonfinite_marker()
         ps = [_orthonormalize(p) for p in _split(first, [(m.rank, m.rows) for m in matrices])]
         second = np.concatenate([(p @ m.view_in(v)).reshape(-1) for m, p in zip(matrices, ps, strict=True)] + [v[:0]])
         own = _build_message(header, ps, second, own_rest)
         reduce(second)
-        if not finite(second):
+        if not is_finite(second):
             return nonfinite_marker(), nonfinite_marker()
         for q, new in zip(qs, _split(second, [q.shape for q in qs]), strict=True):
             alive = new.any(axis=1)  # keep the old Q where the gradient is 0, since a zero Q never recovers

@@ -11,7 +11,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment
 from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Memory
-from sparkdl.comm.compress.packing import as_rows, concat_bytes, read_values
+from sparkdl.comm.compress.packing import concat_bytes, read_values, reshape_to_blocks
 from sparkdl.fields import COUNT
 
 __all__ = ["OneBit"]
@@ -42,7 +42,7 @@ class OneBit(Compressor):
         return 2 * itemsize * -(-size // self.block) + -(-size // 8)
 
     def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
-        rows = as_rows(v, self.block)
+        rows = reshape_to_blocks(v, self.block)
         counts = np.full(len(rows), float(rows.shape[1]))
         counts[-1] -= rows.size - v.size
         above = np.maximum(rows, 0).sum(axis=1, dtype=np.float64)
@@ -60,7 +60,7 @@ class OneBit(Compressor):
         count = -(-out.size // self.block)
         high, rest = read_values(message, count, out.dtype)
         low, bits = read_values(rest, count, out.dtype)
-        rows = as_rows(np.unpackbits(bits, count=out.size).view(np.bool_), self.block)
+        rows = reshape_to_blocks(np.unpackbits(bits, count=out.size).view(np.bool_), self.block)
         decoded = np.where(rows, high[:, None], low[:, None]).reshape(-1)[: out.size]
         decoded *= out.dtype.type(scale)
         out += decoded

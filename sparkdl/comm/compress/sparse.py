@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm.compress.base import Compressor, Route, Segment, Summable, SumRanks, finite, nonfinite_marker
+from sparkdl.comm.compress.base import Compressor, Route, Segment, Summable, SumRanks, is_finite, nonfinite_marker
 from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Forgetful, Memory, MomentumResidual
 from sparkdl.comm.compress.packing import concat_bytes, read_values
 from sparkdl.fields import FRACTION, POSITIVE, UNIT, Interval
@@ -142,7 +142,7 @@ class RandomK(Summable):
             values *= v.dtype.type(v.size / values.size)
         own = concat_bytes(seed, values)
         reduce(values)
-        return own, concat_bytes(seed, values) if finite(values) else nonfinite_marker()
+        return own, concat_bytes(seed, values) if is_finite(values) else nonfinite_marker()
 
     def unpack_into(self, out: Array, message: Array, scale: float) -> None:
         seed, rest = read_values(message, 1, np.int64)

@@ -12,7 +12,14 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment
 from sparkdl.comm.compress.memory import CompressorState, Forgetful, Memory
-from sparkdl.comm.compress.packing import as_rows, concat_bytes, pack_codes, packed_bytes, read_values, unpack_codes
+from sparkdl.comm.compress.packing import (
+    concat_bytes,
+    pack_codes,
+    packed_bytes,
+    read_values,
+    reshape_to_blocks,
+    unpack_codes,
+)
 from sparkdl.fields import COUNT, NON_NEGATIVE, Interval
 
 __all__ = ["QSGD", "TernGrad"]
@@ -51,7 +58,7 @@ class QSGD(Compressor):
         return _nbytes(size, itemsize, self.block, self.bits)
 
     def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
-        rows = as_rows(v, self.block)
+        rows = reshape_to_blocks(v, self.block)
         scales = np.abs(rows).max(axis=1)
         if self.norm == "l2":
             # Divide by the maximum first, so that the squares neither overflow nor underflow.
@@ -89,7 +96,7 @@ class TernGrad(Compressor):
         return _nbytes(size, itemsize, self.block, 2)
 
     def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
-        rows = as_rows(v, self.block)
+        rows = reshape_to_blocks(v, self.block)
         scales = np.abs(rows).max(axis=1)
         if self.clip:
             ratios = np.divide(rows, scales[:, None], out=np.zeros_like(rows), where=scales[:, None] > 0)
@@ -121,7 +128,7 @@ def _pack(rows: Array, scales: Array, levels: int, bits: int, size: int, rng: np
 
 def _unpack_into(out: Array, message: Array, scale: float, block: int, levels: int, bits: int) -> None:
     scales, packed = read_values(message, math.ceil(out.size / block), out.dtype)
-    rows = as_rows(unpack_codes(packed, bits, out.size), block).astype(out.dtype)
+    rows = reshape_to_blocks(unpack_codes(packed, bits, out.size), block).astype(out.dtype)
     rows -= levels
     rows *= (scales / levels)[:, None]
     out += rows.reshape(-1)[: out.size] * out.dtype.type(scale)

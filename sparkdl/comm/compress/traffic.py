@@ -7,7 +7,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from sparkdl.comm.compress.base import Compressor, Route, Segment
-from sparkdl.comm.schedules import cuts
+from sparkdl.comm.schedules import chunk_bounds
 
 __all__ = ["BreakEven", "break_even"]
 
@@ -60,7 +60,7 @@ def break_even(
     if route == "gather":
         sent = float((ranks - 1) * compressor.nbytes(size, itemsize, segments))
     elif route == "two_phase":
-        chunks = [b - a for a, b in pairwise(cuts(size, ranks))]
+        chunks = [b - a for a, b in pairwise(chunk_bounds(size, ranks))]
         sent = 2 * (ranks - 1) / ranks * sum(compressor.nbytes(chunk, itemsize) for chunk in chunks)
     else:
         sent = 2 * (ranks - 1) / ranks * compressor.nbytes(size, itemsize, segments)

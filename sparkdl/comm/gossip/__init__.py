@@ -10,7 +10,7 @@ from sparkdl.comm.gossip.mixing import (
     mix,
     push_sum_mix,
 )
-from sparkdl.comm.gossip.pairwise import Bipartite, answer, ask, stop_asking
+from sparkdl.comm.gossip.pairwise import Bipartite, end_requests, request_average, serve_average
 from sparkdl.comm.gossip.topologies import (
     TOPOLOGIES,
     Exponential,
@@ -49,17 +49,17 @@ __all__ = [
     "Torus",
     "WeightRule",
     "Weights",
-    "answer",
-    "ask",
     "check_agreement",
     "check_topology",
     "compressed_mix",
     "compressed_mix_init",
     "consensus_distance",
+    "end_requests",
     "mix",
     "mixing_matrix",
     "mixing_weights",
     "push_sum_mix",
+    "request_average",
+    "serve_average",
     "spectral_gap",
-    "stop_asking",
 ]

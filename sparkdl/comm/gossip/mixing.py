@@ -9,7 +9,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.collectives import allreduce
-from sparkdl.comm.compress import Compressor, CompressorState, Segment, Traffic, generator_for
+from sparkdl.comm.compress import Compressor, CompressorState, Segment, Traffic, create_message_rng
 from sparkdl.comm.gossip.base import Topology
 from sparkdl.comm.gossip.weights import mixing_weights
 from sparkdl.comm.transport.base import Transport, reduce_into
@@ -146,7 +146,7 @@ def compressed_mix(
         raise InvalidValueError(f"compressed gossip needs the same neighbours in every step; {topology} changes them")
     meter, (targets, sources) = Metered(t), topology(step, t.rank, t.size)
     own, weights = mixing_weights(topology, step, t.rank, t.size)
-    rng = generator_for(compressor, seed, step, t.rank)
+    rng = create_message_rng(compressor, seed, step, t.rank)
     message = compressor.message(vec - state["public"], state, rng)
     length = np.array([message.size])
     sends = [meter.isend(peer, tag, part) for peer in targets for part in (length, message)]

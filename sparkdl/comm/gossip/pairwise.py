@@ -19,7 +19,7 @@ from sparkdl._typing import Array
 from sparkdl.comm.transport.base import Transport
 from sparkdl.fields import Interval, check_fields
 
-__all__ = ["Bipartite", "answer", "ask", "stop_asking"]
+__all__ = ["Bipartite", "end_requests", "request_average", "serve_average"]
 
 DONE, REQUEST = 0, 1
 
@@ -57,7 +57,7 @@ class Bipartite:
         return peers[int(np.random.default_rng((self.seed, step, rank)).integers(len(peers)))] if peers else None
 
 
-def ask(t: Transport, peer: int, vec: Array, lock: threading.Lock, tag: int = 0) -> None:
+def request_average(t: Transport, peer: int, vec: Array, lock: threading.Lock, tag: int = 0) -> None:
     """Start an exchange with a passive rank and average the two vectors, in place.
 
     Args:
@@ -80,7 +80,7 @@ def ask(t: Transport, peer: int, vec: Array, lock: threading.Lock, tag: int = 0)
         vec += change
 
 
-def answer(t: Transport, peer: int, vec: Array, lock: threading.Lock, tag: int = 0) -> bool:
+def serve_average(t: Transport, peer: int, vec: Array, lock: threading.Lock, tag: int = 0) -> bool:
     """Wait for one request from an active rank and average the two vectors, in place.
 
     Args:
@@ -106,7 +106,7 @@ def answer(t: Transport, peer: int, vec: Array, lock: threading.Lock, tag: int =
     return True
 
 
-def stop_asking(t: Transport, peer: int, tag: int = 0) -> None:
+def end_requests(t: Transport, peer: int, tag: int = 0) -> None:
     """Notify a passive rank that this rank will send no more requests.
 
     Args:

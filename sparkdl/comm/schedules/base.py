@@ -15,10 +15,10 @@ __all__ = [
     "CollectiveSchedule",
     "ReceiveMode",
     "Recv",
-    "Rooted",
+    "RerootedSchedule",
     "ScheduleStep",
     "Send",
-    "cuts",
+    "chunk_bounds",
     "group_schedule",
     "materialize_steps",
     "offset_steps",
@@ -80,7 +80,7 @@ class CollectiveSchedule(Hashable, Protocol):
 
 
 @lru_cache(maxsize=64)
-def cuts(count: int, size: int) -> tuple[int, ...]:
+def chunk_bounds(count: int, size: int) -> tuple[int, ...]:
     """Split a vector into chunks whose lengths differ by at most one.
 
     Args:
@@ -106,7 +106,7 @@ def split_range(start: int, stop: int, segment: int) -> list[tuple[int, int]]:
     """
     if stop <= start:
         return []
-    bounds = cuts(stop - start, -((start - stop) // max(segment, 1)))
+    bounds = chunk_bounds(stop - start, -((start - stop) // max(segment, 1)))
     return [(start + a, start + b) for a, b in pairwise(bounds)]
 
 
@@ -160,7 +160,7 @@ def group_schedule(
 
 
 @dataclass(frozen=True)
-class Rooted:
+class RerootedSchedule:
     """A reduce or broadcast schedule with a root other than rank 0.
 
     Args:

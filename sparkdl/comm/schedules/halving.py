@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from sparkdl.comm.schedules.base import CollectiveSchedule, Recv, ScheduleStep, Send, cuts, group_schedule
+from sparkdl.comm.schedules.base import CollectiveSchedule, Recv, ScheduleStep, Send, chunk_bounds, group_schedule
 
 __all__ = ["FoldedRanks", "rabenseifner_schedule", "recursive_doubling_schedule"]
 
@@ -55,7 +55,7 @@ def _doubling(rank: int, size: int, count: int, segment: int) -> Iterator[Schedu
 def _halving(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
     # Start with the nearest partner, as in _doubling. This gives both algorithms the same summation order, and the
     # longest messages go between neighbours, which often share a host.
-    bounds = cuts(count, size)
+    bounds = chunk_bounds(count, size)
     chunks, at, bit = size, 0, 1  # this rank works on chunks [at, at + chunks)
     rounds = []
     while bit < size:

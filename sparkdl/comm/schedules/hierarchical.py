@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, cuts, group_schedule, offset_steps
+from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, chunk_bounds, group_schedule, offset_steps
 from sparkdl.comm.schedules.halving import rabenseifner_schedule
 from sparkdl.comm.schedules.ring import RingAllgather, RingReduceScatter
 from sparkdl.comm.schedules.tree import tree_broadcast, tree_reduce
@@ -45,7 +45,7 @@ class HierarchicalSchedule:
         if size != len(self.hosts.groups):
             raise InvalidValueError(f"hosts must describe all {size} ranks; got {len(self.hosts.groups)}")
         host = self.hosts.host_of(rank)
-        bounds = cuts(count, self.leaders)
+        bounds = chunk_bounds(count, self.leaders)
         gather: CollectiveSchedule = tree_reduce
         spread: CollectiveSchedule = tree_broadcast
         if self.leaders > 1:

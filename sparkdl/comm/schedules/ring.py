@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import pairwise
 
-from sparkdl.comm.schedules.base import ReceiveMode, Recv, ScheduleStep, Send, cuts
+from sparkdl.comm.schedules.base import ReceiveMode, Recv, ScheduleStep, Send, chunk_bounds
 
 __all__ = ["RingAllgather", "RingReduceScatter", "ring_schedule", "segmented_ring_schedule"]
 
@@ -26,7 +26,7 @@ class RingReduceScatter:
 
     def __call__(self, rank: int, size: int, count: int, segment: int, /) -> Iterator[ScheduleStep]:
         """Yield the steps that `rank` executes. See `CollectiveSchedule` for the arguments."""
-        bounds = self.bounds or cuts(count, size)
+        bounds = self.bounds or chunk_bounds(count, size)
         right, left = (rank + 1) % size, (rank - 1) % size
         # Chunk r - 1 - s leaves right while r - 2 - s arrives from left, so they never alias.
         for s in range(size - 1):
@@ -47,7 +47,7 @@ class RingAllgather:
 
     def __call__(self, rank: int, size: int, count: int, segment: int, /) -> Iterator[ScheduleStep]:
         """Yield the steps that `rank` executes. See `CollectiveSchedule` for the arguments."""
-        bounds = self.bounds or cuts(count, size)
+        bounds = self.bounds or chunk_bounds(count, size)
         right, left = (rank + 1) % size, (rank - 1) % size
         for s in range(size - 1):
             out, into = (rank - s) % size, (rank - 1 - s) % size
@@ -71,12 +71,12 @@ def segmented_ring_schedule(rank: int, size: int, count: int, segment: int) -> I
     Every chunk is split into the same number of segments, at least two, so a segment arrives at least two steps before
     it is forwarded. See `CollectiveSchedule` for the arguments.
     """
-    bounds = cuts(count, size)
+    bounds = chunk_bounds(count, size)
     parts = max(2, -(-count // (size * max(segment, 1))))
     right, left = (rank + 1) % size, (rank - 1) % size
     for s in range(2 * size - 2):
         out, into = (rank - 1 - s) % size, (rank - 2 - s) % size
-        rows = (cuts(bounds[c + 1] - bounds[c], parts) for c in (out, into))
+        rows = (chunk_bounds(bounds[c + 1] - bounds[c], parts) for c in (out, into))
         for (a, b), (c, d) in zip(*map(pairwise, rows), strict=True):
             send = Send(right, bounds[out] + a, bounds[out] + b)
             how: ReceiveMode = "reduce" if s < size - 1 else "copy"

@@ -19,7 +19,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.topology import Hosts
-from sparkdl.comm.transport.channel import Unexpected
+from sparkdl.comm.transport.channel import UnexpectedMessage
 from sparkdl.comm.transport.errors import CommError
 from sparkdl.comm.transport.frames import HEADER_BYTES, Header
 
@@ -29,11 +29,11 @@ __all__ = [
     "SLOTS",
     "TAKEN",
     "Arena",
-    "Arrival",
+    "ArenaBarrier",
     "Complete",
     "Mismatch",
     "arena_bytes",
-    "vectors_bytes",
+    "vector_mapping_bytes",
 ]
 
 COPIED, REDUCED, TAKEN = range(3)  # the stages of a round
@@ -53,7 +53,7 @@ def arena_bytes(members: int, slot_bytes: int) -> int:
     return _control_bytes(members) + members * SLOTS * (slot_bytes + _PAGE)
 
 
-def vectors_bytes(members: int, nbytes: int) -> int:
+def vector_mapping_bytes(members: int, nbytes: int) -> int:
     """Return the size of a mapping with a header page and one page-aligned vector of `nbytes` per member."""
     return _PAGE + members * _round_to_pages(nbytes)
 
@@ -66,7 +66,7 @@ def _control_bytes(members: int) -> int:
     return _round_to_pages(members * _LINES * _LINE)
 
 
-class Arrival:
+class ArenaBarrier:
     """A `Transfer` that completes when all members have finished one stage of a round."""
 
     __slots__ = ("_counters", "_next", "_want", "arena", "stage")
@@ -98,10 +98,10 @@ class Arrival:
         return self.arena.words[self._counters[self._next]] < self._want
 
 
-Complete = Callable[[Arrival, int, Array], None]
+Complete = Callable[[ArenaBarrier, int, Array], None]
 """Block until an arrival is done, or raise CommError. The tag and vector identify the operation."""
 
-Mismatch = Callable[[int, Header, Unexpected, int, Array], CommError]
+Mismatch = Callable[[int, Header, UnexpectedMessage, int, Array], CommError]
 """Build the error for a peer in another collective, from (peer, expected, received, tag, vector)."""
 
 
@@ -159,7 +159,7 @@ class Arena:
         self._slots = [views[i : i + SLOTS] for i in range(0, size * SLOTS, SLOTS)]
 
     def add_vectors(self, memory: mmap.mmap, nbytes: int) -> Array:
-        """Register a shared mapping of `vectors_bytes` and return this member's vector in it."""
+        """Register a shared mapping of `vector_mapping_bytes` and return this member's vector in it."""
         whole, stride = np.frombuffer(memory, np.uint8), _round_to_pages(nbytes)
         starts = range(_PAGE, _PAGE + len(self.members) * stride, stride)
         self._vectors.append([whole[start : start + nbytes] for start in starts])
@@ -184,7 +184,7 @@ class Arena:
 
     def wait(self, stage: int, number: int, tag: int, vec: Array) -> None:
         """Block until all members have finished a stage of round `number`. `tag` and `vec` label errors."""
-        self._complete(Arrival(self, stage, number), tag, vec)
+        self._complete(ArenaBarrier(self, stage, number), tag, vec)
 
     def post(self, stage: int, number: int) -> None:
         """Announce that this member has finished this stage of a round, and wake the members that wait for it."""
@@ -217,7 +217,7 @@ class Arena:
             at = self._header_at(index, number)
             header = bytes(lines[at : at + HEADER_BYTES])
             if header != expected:
-                raise self._mismatch(peer, self.begun, Unexpected.of(header), tag, vec)
+                raise self._mismatch(peer, self.begun, UnexpectedMessage.of(header), tag, vec)
             vector, start = _LOCATION.unpack_from(lines, at + HEADER_BYTES)
             readable = None if vector < 0 else self._vectors[vector][index][start : start + vec.nbytes]
             vectors.append(None if readable is None else readable.view(vec.dtype))
@@ -229,12 +229,12 @@ class Arena:
         with self._fence:
             pass
 
-    def note_waiting(self) -> None:
+    def mark_waiting(self) -> None:
         """Publish that this member is blocked in a collective and will send no messages until it ends."""
         if len(self.words):
             self.words[(self.index * _LINES + _WAITING) * _STEP] = self.round
 
-    def waits_ahead(self, peer: int) -> bool:
+    def is_peer_blocked_ahead(self, peer: int) -> bool:
         """Return whether `peer` is blocked in a shared-memory collective that this rank has not started."""
         if not len(self.words) or peer not in self.peers:
             return False

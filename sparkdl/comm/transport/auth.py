@@ -20,7 +20,15 @@ from typing import NamedTuple, TypeVar
 
 from sparkdl.errors import InvalidValueError, SparkdlError
 
-__all__ = ["AUTHENTICATED", "ConnectionId", "Frames", "Identity", "Refused", "client_handshake", "server_handshake"]
+__all__ = [
+    "AUTHENTICATED",
+    "ConnectionId",
+    "Frames",
+    "HandshakeRejected",
+    "Identity",
+    "client_handshake",
+    "server_handshake",
+]
 
 T = TypeVar("T")
 
@@ -35,7 +43,7 @@ GREETING_BYTES, NONCE_BYTES, PROOF_BYTES = _GREETING.size, 32, hashlib.sha256().
 MIN_SECRET_BYTES = 16
 
 
-class Refused(SparkdlError):
+class HandshakeRejected(SparkdlError):
     """A connection was rejected during the handshake. The message contains no secret."""
 
 
@@ -80,7 +88,9 @@ def client_handshake(identity: Identity, connection: ConnectionId) -> Frames[Non
     transcript = greeting + nonce
     proof = yield identity.proof(b"client", transcript), PROOF_BYTES
     if not hmac.compare_digest(proof, identity.proof(b"server", transcript)):
-        raise Refused(f"the listener that should be rank {connection.peer} does not know the secret of this job")
+        raise HandshakeRejected(
+            f"the listener that should be rank {connection.peer} does not know the secret of this job"
+        )
 
 
 def server_handshake(identity: Identity, admit: Callable[[ConnectionId], None]) -> Frames[ConnectionId]:
@@ -92,7 +102,7 @@ def server_handshake(identity: Identity, admit: Callable[[ConnectionId], None]) 
     transcript = greeting + nonce
     proof = yield nonce, PROOF_BYTES
     if not hmac.compare_digest(proof, identity.proof(b"client", transcript)):
-        raise Refused(f"wrong secret from a client that claims to be rank {connection.peer}")
+        raise HandshakeRejected(f"wrong secret from a client that claims to be rank {connection.peer}")
     admit(connection)  # again: another connection may have proved itself meanwhile
     yield identity.proof(b"server", transcript), 0
     return connection
@@ -101,11 +111,17 @@ def server_handshake(identity: Identity, admit: Callable[[ConnectionId], None]) 
 def _read_greeting(identity: Identity, greeting: bytes) -> ConnectionId:
     magic, version, stream, attempt, source, target, job, _ = _GREETING.unpack(greeting)
     if magic != _MAGIC or version != HANDSHAKE_VERSION:
-        raise Refused(f"expected a sparkdl greeting of version {HANDSHAKE_VERSION}; got {greeting[:8].hex()}...")
+        raise HandshakeRejected(
+            f"expected a sparkdl greeting of version {HANDSHAKE_VERSION}; got {greeting[:8].hex()}..."
+        )
     if job != identity.job:
-        raise Refused("the client belongs to another job")
+        raise HandshakeRejected("the client belongs to another job")
     if attempt != identity.attempt:
-        raise Refused(f"the client belongs to attempt {attempt} of this job; this is attempt {identity.attempt}")
+        raise HandshakeRejected(
+            f"the client belongs to attempt {attempt} of this job; this is attempt {identity.attempt}"
+        )
     if target != identity.rank or source >= identity.size or source == identity.rank:
-        raise Refused(f"rank {source} tried to reach rank {target}; this is rank {identity.rank} of {identity.size}")
+        raise HandshakeRejected(
+            f"rank {source} tried to reach rank {target}; this is rank {identity.rank} of {identity.size}"
+        )
     return ConnectionId(source, stream)

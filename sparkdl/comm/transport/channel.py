@@ -11,18 +11,18 @@ from sparkdl.comm.transport.errors import Op
 from sparkdl.comm.transport.frames import FrameError, Header
 from sparkdl.errors import SparkdlError
 
-__all__ = ["Channel", "ChannelClosed", "Transfer", "Unexpected"]
+__all__ = ["Channel", "ChannelClosed", "Transfer", "UnexpectedMessage"]
 
 
 class ChannelClosed(SparkdlError):
     """The peer closed its end of the channel."""
 
 
-class Unexpected(SparkdlError):
+class UnexpectedMessage(SparkdlError):
     """The received message header differs from the expected one."""
 
     @classmethod
-    def of(cls, header: bytes) -> Unexpected:
+    def of(cls, header: bytes) -> UnexpectedMessage:
         """Create the error from the raw bytes of the received header."""
         try:
             return cls(str(Header.unpack(header)))

@@ -15,14 +15,21 @@ import time
 from collections.abc import Iterable, Mapping
 
 from sparkdl.comm.transport.addresses import family
-from sparkdl.comm.transport.auth import ConnectionId, Frames, Identity, Refused, client_handshake, server_handshake
+from sparkdl.comm.transport.auth import (
+    ConnectionId,
+    Frames,
+    HandshakeRejected,
+    Identity,
+    client_handshake,
+    server_handshake,
+)
 from sparkdl.comm.transport.base import RendezvousError
 from sparkdl.comm.transport.handshake import Handshake, Handshakes
 from sparkdl.comm.transport.memory_sharing import accept_memory, offer_memory
 from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.shared_memory import SharedMemoryChannel
 from sparkdl.comm.transport.stream import Stream
-from sparkdl.comm.transport.tls import tls_of
+from sparkdl.comm.transport.tls import get_tls_factory
 from sparkdl.comm.transport.wake_event import WakeEvent
 
 __all__ = ["Connector"]
@@ -59,7 +66,7 @@ class Connector:
         self._errors: dict[int, str] = {}  # the latest error for each peer
         expected = len(addresses) * (1 + options.streams)
         self._handshakes: Handshakes[Connected] = Handshakes(
-            f"rank {identity.rank}", listener, tls_of(options), self._respond, expected
+            f"rank {identity.rank}", listener, get_tls_factory(options), self._respond, expected
         )
 
     def run(self) -> None:
@@ -129,14 +136,14 @@ class Connector:
     def _admit(self, connection: ConnectionId) -> None:
         if connection.peer < self._identity.rank or connection not in self._missing:
             problem = "is connected already" if connection in self.streams else "is not expected"
-            raise Refused(f"rank {connection.peer}, stream {connection.stream}, {problem}")
+            raise HandshakeRejected(f"rank {connection.peer}, stream {connection.stream}, {problem}")
 
     def _add(self, handshake: Handshake[Connected]) -> None:
         connection, memory = handshake.result
         if connection in self.streams:  # two concurrent connections authenticated as the same rank
             if memory is not None:
                 memory.close()
-            self._handshakes.refuse(handshake, Refused(f"rank {connection.peer} is connected already"))
+            self._handshakes.refuse(handshake, HandshakeRejected(f"rank {connection.peer} is connected already"))
             return
         self.streams[connection] = handshake.stream
         self._missing.remove(connection)

@@ -21,7 +21,7 @@ __all__ = [
     "FrameError",
     "Header",
     "check_buffer",
-    "operation_text",
+    "describe_operation",
 ]
 
 FRAME_VERSION = 1
@@ -82,7 +82,7 @@ def check_buffer(rank: int, size: int, peer: int, buf: Array, *, write: bool) ->
         raise InvalidValueError("cannot receive into a read-only array; receive into a copy of it")
 
 
-def operation_text(verb: str, peer: int, tag: int, buf: Array) -> str:
+def describe_operation(verb: str, peer: int, tag: int, buf: Array) -> str:
     """Describe a send or receive for an error message."""
     direction = {"isend": "to", "share": "with"}.get(verb, "from")
     return f"{verb} {direction} rank {peer} (tag {tag}, {buf.dtype} x {buf.size})"

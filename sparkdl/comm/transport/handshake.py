@@ -11,8 +11,8 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
-from sparkdl.comm.transport.auth import AUTHENTICATED, ConnectionId, Frames, Refused
-from sparkdl.comm.transport.stream import Stream, Tls, stream_over
+from sparkdl.comm.transport.auth import AUTHENTICATED, ConnectionId, Frames, HandshakeRejected
+from sparkdl.comm.transport.stream import Stream, Tls, wrap_socket
 
 __all__ = ["HANDSHAKE_S", "Handshake", "Handshakes"]
 
@@ -118,7 +118,7 @@ class Handshakes(Generic[T]):
 
     def begin(self, sock: socket.socket, host: str, connection: ConnectionId, frames: Frames[T]) -> None:
         """Start the handshake `frames` on a socket that is connecting to `host`."""
-        handshake = Handshake(stream_over(sock, self._tls, host), frames, connection)
+        handshake = Handshake(wrap_socket(sock, self._tls, host), frames, connection)
         self._open[handshake] = None
         self._selector.register(handshake.stream, selectors.EVENT_WRITE, handshake)
 
@@ -169,7 +169,7 @@ class Handshakes(Generic[T]):
                 return
             if len(self._open) >= self._limit:
                 self._make_room(ended)
-            handshake = Handshake(stream_over(sock, self._tls, None), self._respond(), address=address[:2])
+            handshake = Handshake(wrap_socket(sock, self._tls, None), self._respond(), address=address[:2])
             self._open[handshake] = None
             self._selector.register(handshake.stream, selectors.EVENT_READ, handshake)
             self._advance(handshake, ended)  # its greeting may be there
@@ -183,13 +183,13 @@ class Handshakes(Generic[T]):
         by_address = Counter(each.address[0] for each in unknown)
         ((busiest, _),) = by_address.most_common(1)
         for each in [each for each in unknown if each.address[0] == busiest][: self._limit // CLOSED_AT_ONCE]:
-            self._fail(each, Refused("too many connections at once"), ended)
+            self._fail(each, HandshakeRejected("too many connections at once"), ended)
         return True
 
     def _advance(self, handshake: Handshake[T], ended: list[Handshake[T]]) -> None:
         try:
             events = handshake.advance()
-        except (OSError, Refused) as error:
+        except (OSError, HandshakeRejected) as error:
             self._fail(handshake, error, ended)
             return
         if events:

@@ -24,7 +24,7 @@ from sparkdl.comm.transport.base import (
     Transport,
     reduce_into,
 )
-from sparkdl.comm.transport.frames import Header, check_buffer, operation_text
+from sparkdl.comm.transport.frames import Header, check_buffer, describe_operation
 from sparkdl.comm.transport.options import TransportOptions
 
 __all__ = ["InProcessTransport", "in_process_group"]
@@ -155,7 +155,7 @@ class InProcessTransport(Transport):
         message = self._take(pair.messages, verb, peer, tag, out)
         if message.header != expected:
             reason = f"rank {self.rank} expects {expected}, rank {peer} sent {message.header}"
-            operation = operation_text(verb, peer, tag, out)
+            operation = describe_operation(verb, peer, tag, out)
             raise self._fail(MessageMismatch(reason, rank=self.rank, peer=peer, operation=operation))
         use(message.buf)
         pair.receipts.put(expected.sequence)
@@ -166,7 +166,7 @@ class InProcessTransport(Transport):
         check_buffer(self.rank, self.size, peer, buf, write=verb != "isend")
         if self._group.failure is not None:
             raise self._fail(
-                self._build_abort_error(self._group.failure, peer, operation_text(verb, peer, tag, buf), 0.0)
+                self._build_abort_error(self._group.failure, peer, describe_operation(verb, peer, tag, buf), 0.0)
             )
 
     def _take(self, source: queue.SimpleQueue[T | None], verb: str, peer: int, tag: int, buf: Array) -> T:
@@ -180,7 +180,7 @@ class InProcessTransport(Transport):
                 return item
         except queue.Empty:
             kind, reason = OperationTimeout, f"timed out without progress, although rank {peer} is alive"
-        operation, elapsed_s = operation_text(verb, peer, tag, buf), time.monotonic() - start
+        operation, elapsed_s = describe_operation(verb, peer, tag, buf), time.monotonic() - start
         if self._group.failure is not None:
             raise self._fail(self._build_abort_error(self._group.failure, peer, operation, elapsed_s))
         raise self._fail(kind(reason, rank=self.rank, peer=peer, operation=operation, elapsed_s=elapsed_s))

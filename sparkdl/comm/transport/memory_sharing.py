@@ -25,7 +25,7 @@ from sparkdl.comm.transport.base import Transport
 from sparkdl.comm.transport.shared_memory import CONTROL_BYTES, SharedMemoryChannel
 from sparkdl.comm.transport.wake_event import WakeEvent
 
-__all__ = ["accept_memory", "can_share", "common_memory", "host_id", "offer_memory", "shared_zeros"]
+__all__ = ["accept_memory", "can_share", "host_id", "map_shared_memory", "offer_memory", "shared_zeros"]
 
 Sharing = Generator[tuple[bytes, int], bytes, SharedMemoryChannel | None]
 
@@ -88,11 +88,11 @@ def shared_zeros(t: Transport, nbytes: int, tag: int = 0) -> Array | None:
     A temporary file is used if the ranks cannot share an anonymous memory file. /dev/shm is never used.
     """
     ranks, size = range(t.size), CONTROL_BYTES + nbytes
-    memory = common_memory(t, ranks, size, tag) or common_memory(t, ranks, size, tag, on_disk=True)
+    memory = map_shared_memory(t, ranks, size, tag) or map_shared_memory(t, ranks, size, tag, on_disk=True)
     return None if memory is None else np.frombuffer(memory, np.uint8, offset=CONTROL_BYTES)
 
 
-def common_memory(
+def map_shared_memory(
     t: Transport, members: Sequence[int], size: int, tag: int, *, on_disk: bool = False
 ) -> mmap.mmap | None:
     """Map `size` bytes into all `members`, which call this together. If any of them fails, all get None."""

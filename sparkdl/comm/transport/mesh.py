@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from sparkdl._typing import Array
-from sparkdl.comm.transport.arena import Arena, Arrival
+from sparkdl.comm.transport.arena import Arena, ArenaBarrier
 from sparkdl.comm.transport.base import (
     NO_DATA,
     CommError,
@@ -22,8 +22,8 @@ from sparkdl.comm.transport.base import (
     Pending,
     Transport,
 )
-from sparkdl.comm.transport.channel import Channel, ChannelClosed, Transfer, Unexpected
-from sparkdl.comm.transport.frames import Control, ControlFrame, Header, check_buffer, operation_text
+from sparkdl.comm.transport.channel import Channel, ChannelClosed, Transfer, UnexpectedMessage
+from sparkdl.comm.transport.frames import Control, ControlFrame, Header, check_buffer, describe_operation
 from sparkdl.comm.transport.heartbeat import Heartbeat
 from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.shared_memory import SharedMemoryChannel
@@ -121,11 +121,11 @@ class Mesh(Transport):
         self._received[peer] += 1
         try:
             self.complete(self._channels[peer].expect(header, out, op), wait)
-        except Unexpected as error:
+        except UnexpectedMessage as error:
             reason = f"rank {self.rank} expects {header}, rank {peer} sent {error}"
             raise self._fail(MessageMismatch, wait, reason) from error
 
-    def _complete_arrival(self, arrival: Arrival, tag: int, vec: Array) -> None:
+    def _complete_arrival(self, arrival: ArenaBarrier, tag: int, vec: Array) -> None:
         """Block until all members of a shared-memory arena have reached a stage."""
         self._check_open()
         arrival.step()
@@ -134,7 +134,9 @@ class Mesh(Transport):
             self._check_health(wait)
             self.complete(arrival, wait)
 
-    def _handle_mismatch(self, peer: int, expected: Header, received: Unexpected, tag: int, vec: Array) -> CommError:
+    def _handle_mismatch(
+        self, peer: int, expected: Header, received: UnexpectedMessage, tag: int, vec: Array
+    ) -> CommError:
         reason = f"rank {self.rank} expects {expected}, rank {peer} sent {received}"
         return self._fail(MessageMismatch, _Wait("share", peer, tag, vec), reason)
 
@@ -191,11 +193,11 @@ class Mesh(Transport):
         awaited = wait.arrival or self._channels[wait.peer]
         self._sleep({awaited: wait.verb != "isend"}, remaining_s)
 
-    def _sleep(self, awaited: Mapping[Arrival | Channel, bool], remaining_s: float) -> None:
+    def _sleep(self, awaited: Mapping[ArenaBarrier | Channel, bool], remaining_s: float) -> None:
         """Sleep until an awaited channel or a pending send is ready. `awaited` maps to True for reading."""
         poller = select.poll()
         poller.register(self._wake_event, select.POLLIN)
-        watched: dict[Arrival | Channel, bool] = dict.fromkeys(self._senders.values(), False)
+        watched: dict[ArenaBarrier | Channel, bool] = dict.fromkeys(self._senders.values(), False)
         watched.update(awaited)
         asleep = [each.watch(poller, reading) for each, reading in watched.items()]
         if all(asleep):
@@ -209,14 +211,16 @@ class Mesh(Transport):
         The peer may have sent data just before, so the transfer is polled once more first. Return whether it advanced.
         """
         if wait.arrival is None:
-            if wait.verb == "isend" or not any(arena.waits_ahead(wait.peer) for arena in self._arenas.values()):
+            if wait.verb == "isend" or not any(
+                arena.is_peer_blocked_ahead(wait.peer) for arena in self._arenas.values()
+            ):
                 return False
             if transfer.step():
                 return True
             reason = f"rank {self.rank} expects a message, rank {wait.peer} is in an operation in shared memory"
             raise self._fail(MessageMismatch, wait, reason)
         if not self._senders:
-            wait.arrival.arena.note_waiting()
+            wait.arrival.arena.mark_waiting()
         peer = wait.peer = wait.arrival.peer
         unexpected = self._local_channels[peer].peek()
         if unexpected is None and peer not in self._heartbeat.left:
@@ -245,7 +249,7 @@ class Mesh(Transport):
 
     def _fail(self, kind: type[CommError], wait: _Wait, reason: str, culprit: int | None = None) -> CommError:
         elapsed_s = time.monotonic() - wait.start if wait.start else 0.0
-        operation = operation_text(wait.verb, wait.peer, wait.tag, wait.buf)
+        operation = describe_operation(wait.verb, wait.peer, wait.tag, wait.buf)
         error = kind(reason, rank=self.rank, peer=wait.peer, operation=operation, elapsed_s=elapsed_s, culprit=culprit)
         self._leave(error, ControlFrame(Control.ABORT, error.culprit if error.culprit is not None else -1, str(error)))
         return error
@@ -269,7 +273,7 @@ class _Wait:
     peer: int
     tag: int
     buf: Array
-    arrival: Arrival | None = None
+    arrival: ArenaBarrier | None = None
     start: float = 0.0
     idle_since: float = 0.0
 

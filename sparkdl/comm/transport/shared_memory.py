@@ -19,7 +19,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.transport.base import Op, reduce_into
-from sparkdl.comm.transport.channel import Channel, ChannelClosed, Transfer, Unexpected
+from sparkdl.comm.transport.channel import Channel, ChannelClosed, Transfer, UnexpectedMessage
 from sparkdl.comm.transport.frames import HEADER_BYTES, Header
 from sparkdl.comm.transport.wake_event import set_event
 
@@ -63,7 +63,7 @@ class SharedMemoryChannel(Channel):
         self._reader.begin(header, out, op)
         return self._reader
 
-    def peek(self) -> Unexpected | None:
+    def peek(self) -> UnexpectedMessage | None:
         """Describe a waiting message for which no receive has started, or return None."""
         return self._reader.peek()
 
@@ -230,10 +230,10 @@ class _Reader:
         self._page.publish(self._tail_at, self._tail)
         return True
 
-    def peek(self) -> Unexpected | None:
+    def peek(self) -> UnexpectedMessage | None:
         if not self.done or self._page.load(self._head_at) == self._tail:
             return None
-        return Unexpected.of(self._next_header())
+        return UnexpectedMessage.of(self._next_header())
 
     def _next_header(self) -> bytes:
         start = self._tail % self._capacity
@@ -242,7 +242,7 @@ class _Reader:
     def _take_header(self) -> None:
         header = self._next_header()
         if header != self._expected:
-            raise Unexpected.of(header)
+            raise UnexpectedMessage.of(header)
         self._at = 0
 
     def _take_piece(self, piece: memoryview) -> None:

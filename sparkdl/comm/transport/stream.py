@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from sparkdl.errors import SparkdlError
 
-__all__ = ["PlainStream", "Stream", "TlsStream", "stream_over"]
+__all__ = ["PlainStream", "Stream", "TlsStream", "wrap_socket"]
 
 PARTS = 10  # number of intervals into which a timeout is split
 KEEPALIVE_S = 60  # there may be no data for hours, and firewalls forget connections that are idle for some minutes
@@ -46,7 +46,7 @@ class Stream(ABC):
         with suppress(OSError):  # it may have ended already
             self._sock.shutdown(socket.SHUT_RDWR)
 
-    def limit_within_host(self, nbytes: int) -> None:
+    def limit_local_send_buffer(self, nbytes: int) -> None:
         """Limit the send buffer to about `nbytes` if the peer is on the same host."""
         with suppress(OSError):  # if the peer has left already, the first message shows it
             if self._sock.getsockname()[0] == self._sock.getpeername()[0]:
@@ -164,7 +164,7 @@ class TlsStream(Stream):
         return total
 
 
-def stream_over(sock: socket.socket, tls: Tls | None, server_name: str | None) -> Stream:
+def wrap_socket(sock: socket.socket, tls: Tls | None, server_name: str | None) -> Stream:
     """Wrap a socket in a non-blocking stream. `server_name` is None on the listening side."""
     sock.setblocking(False)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

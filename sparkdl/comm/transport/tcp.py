@@ -14,7 +14,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.transport.base import Op, reduce_into
-from sparkdl.comm.transport.channel import Channel, ChannelClosed, Transfer, Unexpected
+from sparkdl.comm.transport.channel import Channel, ChannelClosed, Transfer, UnexpectedMessage
 from sparkdl.comm.transport.frames import HEADER_BYTES, Header
 from sparkdl.comm.transport.stream import Stream
 
@@ -30,7 +30,7 @@ class TcpChannel(Channel):
 
     def __init__(self, streams: Sequence[Stream]) -> None:
         for stream in streams:
-            stream.limit_within_host(HOST_SEND_BYTES)
+            stream.limit_local_send_buffer(HOST_SEND_BYTES)
         self._writers = [_Writer(stream) for stream in streams]
         self._readers = [_Reader(stream) for stream in streams]
 
@@ -182,7 +182,7 @@ class _Reader:
         taken = min(count, self._missing)
         self._missing -= taken
         if not self._missing and self._header != self._packed:
-            raise Unexpected.of(bytes(self._header))
+            raise UnexpectedMessage.of(bytes(self._header))
         return count - taken
 
     def _take_piece(self) -> None:

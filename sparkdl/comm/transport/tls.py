@@ -17,7 +17,7 @@ from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.stream import Tls
 from sparkdl.errors import ConfigError
 
-__all__ = ["tls_of", "with_certificate"]
+__all__ = ["attach_certificate", "get_tls_factory"]
 
 PEM = "-----BEGIN"
 # Python's ssl module cannot generate certificates, so use the openssl command.
@@ -29,7 +29,7 @@ MAKE_S = 60.0
 NO_CHECK_TIME = 0x200000  # X509_V_FLAG_NO_CHECK_TIME
 
 
-def with_certificate(options: TransportOptions) -> TransportOptions:
+def attach_certificate(options: TransportOptions) -> TransportOptions:
     """Prepare transport options on the driver by loading or generating the TLS certificate.
 
     Args:
@@ -58,7 +58,7 @@ def with_certificate(options: TransportOptions) -> TransportOptions:
     return replace(options, tls_certificate=texts[0], tls_key=texts[1])
 
 
-def tls_of(options: TransportOptions) -> Tls | None:
+def get_tls_factory(options: TransportOptions) -> Tls | None:
     """Return a factory of SSL contexts for these options, or None if TLS is off."""
     if not options.tls:
         return None

@@ -7,6 +7,8 @@ from collections.abc import Callable
 import pyarrow as pa
 
 __all__ = [
+    "find_common_type",
+    "fits_int64",
     "is_bytes",
     "is_identifier",
     "is_image",
@@ -15,10 +17,8 @@ __all__ = [
     "is_number",
     "is_text",
     "is_vector",
-    "is_whole",
+    "logical_type",
     "map_leaf_types",
-    "plain",
-    "wider",
 ]
 
 VECTOR_FIELDS = ["type", "size", "indices", "values"]  # the Arrow struct of a dense or sparse Spark ML vector
@@ -26,14 +26,14 @@ IMAGE_FIELDS = ["height", "width", "nChannels", "mode", "data"]
 STANDARD_TYPES = {pa.string_view().id: pa.string(), pa.binary_view().id: pa.binary(), pa.float16().id: pa.float32()}
 
 
-def plain(kind: pa.DataType) -> pa.DataType:
+def logical_type(kind: pa.DataType) -> pa.DataType:
     """Return the logical type of a column, without dictionary, run-end, view or extension encoding."""
     if isinstance(kind, pa.BaseExtensionType):
-        return plain(kind.storage_type)
+        return logical_type(kind.storage_type)
     if pa.types.is_dictionary(kind) or pa.types.is_run_end_encoded(kind):
-        return plain(kind.value_type)
+        return logical_type(kind.value_type)
     if is_list(kind) or is_list_view(kind):
-        element = plain(kind.value_type)
+        element = logical_type(kind.value_type)
         return kind if is_list(kind) and element == kind.value_type else pa.large_list(element)
     if pa.types.is_decimal(kind) and kind.precision <= 38:
         return pa.decimal128(kind.precision, kind.scale)
@@ -84,7 +84,7 @@ def is_bytes(kind: pa.DataType) -> bool:
     return bool(t.is_binary(kind) or t.is_large_binary(kind) or t.is_fixed_size_binary(kind))
 
 
-def is_whole(kind: pa.DataType) -> bool:
+def fits_int64(kind: pa.DataType) -> bool:
     """Return whether int64 holds every value of a type. This excludes uint64, which Spark reads as decimal(20, 0)."""
     t = pa.types
     if t.is_decimal(kind):
@@ -97,7 +97,7 @@ def is_identifier(kind: pa.DataType) -> bool:
     return bool(pa.types.is_integer(kind) or (pa.types.is_decimal(kind) and kind.scale == 0))
 
 
-def wider(a: pa.DataType, b: pa.DataType) -> pa.DataType | None:
+def find_common_type(a: pa.DataType, b: pa.DataType) -> pa.DataType | None:
     """Return the narrowest common type of `a` and `b`, such as double for int64 and float, or None if there is none."""
     if a == b:
         return a

@@ -15,7 +15,7 @@ from sparkdl.data.io.arrow import is_image, is_list, is_text
 from sparkdl.data.io.normalize import normalize_layout, parse_floats, trim_and_mask
 from sparkdl.data.schema import Field
 from sparkdl.data.shards.records import record
-from sparkdl.data.stats.invalid_rows import Findings
+from sparkdl.data.stats.invalid_rows import InvalidRows
 from sparkdl.data.vision.decode import decode, unpack_image
 from sparkdl.errors import DataError
 from sparkdl.limits import MAX_LABEL_BYTES
@@ -26,12 +26,12 @@ __all__ = [
     "column",
     "drop_oversized",
     "matrix",
-    "nulls",
-    "numbers",
-    "numeric",
+    "null_mask",
     "read_floats",
     "report_unparsed",
     "scalar",
+    "to_numeric_array",
+    "to_numpy_vector",
 ]
 
 
@@ -40,20 +40,20 @@ def column(batch: pa.RecordBatch, name: str) -> pa.Array:
     return normalize_layout(batch.column(name))
 
 
-def report_unparsed(name: str, reason: str, original: pa.Array, parsed: pa.Array, problems: Findings) -> pa.Array:
+def report_unparsed(name: str, reason: str, original: pa.Array, parsed: pa.Array, problems: InvalidRows) -> pa.Array:
     """Report the rows that became null when `original` was converted to `parsed`, and return `parsed`."""
     if parsed.null_count > original.null_count:
-        rows = np.flatnonzero(nulls(parsed) & ~nulls(original))
+        rows = np.flatnonzero(null_mask(parsed) & ~null_mask(original))
         problems.add(name, reason, rows, original[int(rows[0])].as_py())
     return parsed
 
 
-def read_floats(name: str, texts: pa.Array, problems: Findings, decimal: str = ".") -> pa.Array:
+def read_floats(name: str, texts: pa.Array, problems: InvalidRows, decimal: str = ".") -> pa.Array:
     """Parse trimmed strings as float64, reporting the rows that are not numbers."""
     return report_unparsed(name, "not a number", texts, parse_floats(texts, decimal), problems)
 
 
-def drop_oversized(name: str, texts: pa.Array, max_bytes: int, problems: Findings) -> pa.Array:
+def drop_oversized(name: str, texts: pa.Array, max_bytes: int, problems: InvalidRows) -> pa.Array:
     """Replace strings longer than `max_bytes` with null, reporting their rows."""
     if texts.nbytes <= max_bytes or not (too_long := pc.greater(pc.binary_length(texts), max_bytes)).true_count:
         return texts
@@ -61,7 +61,7 @@ def drop_oversized(name: str, texts: pa.Array, max_bytes: int, problems: Finding
     return report_unparsed(name, reason, texts, pc.if_else(too_long, None, texts), problems)
 
 
-def numbers(values: pa.Array, dtype: Any) -> Array:
+def to_numpy_vector(values: pa.Array, dtype: Any) -> Array:
     """Convert a numeric column to a NumPy array (N,), with 0 for nulls. Avoids a copy where possible.
 
     Raises:
@@ -79,7 +79,7 @@ def numbers(values: pa.Array, dtype: Any) -> Array:
         return np.asarray(values.to_numpy(zero_copy_only=False)).astype(dtype, copy=False)
 
 
-def matrix(field: Field, batch: pa.RecordBatch, found: Findings) -> tuple[Array, Field]:
+def matrix(field: Field, batch: pa.RecordBatch, found: InvalidRows) -> tuple[Array, Field]:
     """Read a field as a matrix (N, width) in its storage dtype. Also return the field with its shape filled in.
 
     Invalid rows are added to `found` and filled with zeros. An undeclared shape is taken from the first valid row.
@@ -96,19 +96,19 @@ def matrix(field: Field, batch: pa.RecordBatch, found: Findings) -> tuple[Array,
     return x, field
 
 
-def scalar(field: Field, batch: pa.RecordBatch, found: Findings) -> pa.Array:
+def scalar(field: Field, batch: pa.RecordBatch, found: InvalidRows) -> pa.Array:
     """Read a label or weight column as int64, float64 or string. Invalid rows are added to `found`."""
     values = column(batch, field.name)
-    null = nulls(values)
+    null = null_mask(values)
     found.add(field.name, "null", np.flatnonzero(null), "null")
     if is_text(values.type):
         return drop_oversized(field.name, values.cast(pa.string()), MAX_LABEL_BYTES, found).fill_null("")
-    y = numbers(values, field.dtype)
+    y = to_numpy_vector(values, field.dtype)
     _check_finite(field, field.name, y[:, None], values, found)
     return pa.array(y + 0.0 if y.dtype.kind == "f" else y)  # -0.0 equals 0.0
 
 
-def _read_scalars(field: Field, batch: pa.RecordBatch, problems: Findings) -> Array:
+def _read_scalars(field: Field, batch: pa.RecordBatch, problems: InvalidRows) -> Array:
     """Stack scalar columns. Mixed dtypes are packed as raw bytes (N, 1), which `numeric` unpacks."""
     packed = record(field.dtype)
     if packed is None:
@@ -122,40 +122,40 @@ def _read_scalars(field: Field, batch: pa.RecordBatch, problems: Findings) -> Ar
         if is_text(values.type) or pa.types.is_null(values.type):
             values = trim_and_mask(values, ("",))
             parsed = read_floats(name, values, problems)
-        target[:] = y = numbers(parsed, target.dtype)
+        target[:] = y = to_numpy_vector(parsed, target.dtype)
         _check_finite(field, name, y[:, None], values, problems)
         if values.null_count:
-            null = np.flatnonzero(nulls(values))
+            null = np.flatnonzero(null_mask(values))
             problems.add(name, "null", null, "null", field.keep)
             if field.keep:
                 target[null] = np.nan
     return x
 
 
-def numeric(field: Field, x: Array) -> Array:
+def to_numeric_array(field: Field, x: Array) -> Array:
     """Convert the output of `matrix` to an array (N, width) of a single numeric dtype."""
     packed = record(field.dtype)
     return x if packed is None else packed.matrix(x[:, 0])
 
 
-def _read_lists(field: Field, values: pa.Array, problems: Findings) -> Array:
+def _read_lists(field: Field, values: pa.Array, problems: InvalidRows) -> Array:
     """Read a column of numeric lists, reporting nulls and wrong lengths."""
     arr = _as_lists(values)
     if field.depth > 1:
         return _read_nested_lists(field, values, arr, problems)
-    null, length = nulls(arr), np.diff(arr.offsets.to_numpy())
-    problems.add(field.name, "null", np.flatnonzero(null), "null", field.keep and field.declared)
+    null, length = null_mask(arr), np.diff(arr.offsets.to_numpy())
+    problems.add(field.name, "null", np.flatnonzero(null), "null", field.keep and field.has_declared_shape)
     width, wrong = _check_lengths(field, length, null, problems, "elements")
     valid = ~(null | wrong)
     arr = arr if valid.all() else arr.filter(pa.array(valid))
     return _read_elements(field, values, arr.flatten(), np.flatnonzero(valid), width, problems)
 
 
-def _read_nested_lists(field: Field, values: pa.Array, arr: pa.Array, problems: Findings) -> Array:
+def _read_nested_lists(field: Field, values: pa.Array, arr: pa.Array, problems: InvalidRows) -> Array:
     """Read nested lists, checking the length at each level."""
     rows, sizes = np.arange(len(values)), field.shape or ()
     for level, size in enumerate(sizes):
-        null, length = nulls(arr), np.diff(arr.offsets.to_numpy())
+        null, length = null_mask(arr), np.diff(arr.offsets.to_numpy())
         wrong = ~null & (length != size)
         inner = math.prod(sizes[:level])
         bad = _find_rows(null, rows, inner)
@@ -172,13 +172,13 @@ def _read_nested_lists(field: Field, values: pa.Array, arr: pa.Array, problems: 
 
 
 def _read_elements(
-    field: Field, values: pa.Array, flat: pa.Array, rows: Array, width: int, problems: Findings
+    field: Field, values: pa.Array, flat: pa.Array, rows: Array, width: int, problems: InvalidRows
 ) -> Array:
     """Validate the flattened elements of the given `rows` and scatter them into a matrix (N, width)."""
-    x = numbers(flat, field.dtype).reshape(len(rows), width)
+    x = to_numpy_vector(flat, field.dtype).reshape(len(rows), width)
     _check_finite(field, field.name, x, values, problems, rows)
     if flat.null_count:
-        null = nulls(flat).reshape(x.shape)
+        null = null_mask(flat).reshape(x.shape)
         bad = _find_rows(null, rows, width)
         problems.add(field.name, "null element", bad, values[int(bad[0])].as_py(), field.keep)
         if field.keep:
@@ -186,12 +186,12 @@ def _read_elements(
     return _scatter_rows(field, x, rows, len(values))
 
 
-def _read_vectors(field: Field, values: pa.Array, problems: Findings) -> Array:
+def _read_vectors(field: Field, values: pa.Array, problems: InvalidRows) -> Array:
     """Densify Spark ML vectors, which are structs of (type, size, indices, values). Type 1 means dense."""
     kind, size, indices, elements = values.flatten()
-    null, dense = nulls(values), numbers(kind, np.int8) == 1
-    length = np.where(dense, numbers(pc.list_value_length(elements), np.int64), numbers(size, np.int64))
-    problems.add(field.name, "null", np.flatnonzero(null), "null", field.keep and field.declared)
+    null, dense = null_mask(values), to_numpy_vector(kind, np.int8) == 1
+    length = np.where(dense, to_numpy_vector(pc.list_value_length(elements), np.int64), to_numpy_vector(size, np.int64))
+    problems.add(field.name, "null", np.flatnonzero(null), "null", field.keep and field.has_declared_shape)
     width, wrong = _check_lengths(field, length, null, problems, "elements")
     rows = np.flatnonzero(~null & ~wrong)
     if dense[rows].all():
@@ -199,22 +199,24 @@ def _read_vectors(field: Field, values: pa.Array, problems: Findings) -> Array:
         return _read_elements(field, values, dense_values.flatten(), rows, width, problems)
     x = np.zeros((len(values), width), field.dtype)
     dense_rows, sparse_rows = rows[dense[rows]], rows[~dense[rows]]
-    x[dense_rows] = numbers(elements.take(pa.array(dense_rows)).flatten(), field.dtype).reshape(len(dense_rows), width)
+    x[dense_rows] = to_numpy_vector(elements.take(pa.array(dense_rows)).flatten(), field.dtype).reshape(
+        len(dense_rows), width
+    )
     sparse_values = elements.take(pa.array(sparse_rows))
-    row = np.repeat(sparse_rows, numbers(pc.list_value_length(sparse_values), np.int64))
-    col = numbers(indices.take(pa.array(sparse_rows)).flatten(), np.int64)
+    row = np.repeat(sparse_rows, to_numpy_vector(pc.list_value_length(sparse_values), np.int64))
+    col = to_numpy_vector(indices.take(pa.array(sparse_rows)).flatten(), np.int64)
     inside = (col >= 0) & (col < width)
     problems.add(field.name, "index outside the vector", np.unique(row[~inside]), f"size {width}")
-    x[row[inside], col[inside]] = numbers(sparse_values.flatten(), field.dtype)[inside]
+    x[row[inside], col[inside]] = to_numpy_vector(sparse_values.flatten(), field.dtype)[inside]
     _check_finite(field, field.name, x, values, problems)
     x[null] = np.nan if field.keep else 0
     return x
 
 
-def _read_binary(field: Field, values: pa.Array, problems: Findings) -> Array:
+def _read_binary(field: Field, values: pa.Array, problems: InvalidRows) -> Array:
     """Read a binary column as a uint8 matrix with one element per byte."""
     arr, rows = values.cast(pa.large_binary()), np.arange(len(values))
-    null, length = nulls(arr), numbers(pc.binary_length(arr), np.int64)
+    null, length = null_mask(arr), to_numpy_vector(pc.binary_length(arr), np.int64)
     problems.add(field.name, "null", np.flatnonzero(null), "null")
     width, wrong = _check_lengths(field, length, null, problems, "bytes")
     valid = ~(null | wrong)
@@ -228,8 +230,8 @@ def _read_binary(field: Field, values: pa.Array, problems: Findings) -> Array:
     return _scatter_rows(field, x, rows, len(values))
 
 
-def _read_images(field: Field, values: pa.Array, problems: Findings) -> tuple[Array, Field]:
-    problems.add(field.name, "null", np.flatnonzero(nulls(values)), "null")
+def _read_images(field: Field, values: pa.Array, problems: InvalidRows) -> tuple[Array, Field]:
+    problems.add(field.name, "null", np.flatnonzero(null_mask(values)), "null")
     shape, x = field.shape, np.zeros((len(values), math.prod(field.shape or (0,))), np.uint8)
     size = None if shape is None else (shape[0], shape[1])
     read: Any = unpack_image if is_image(values.type) else decode
@@ -243,24 +245,24 @@ def _read_images(field: Field, values: pa.Array, problems: Findings) -> tuple[Ar
             continue
         if shape is None:
             shape, x = pixels.shape, np.zeros((len(values), pixels.size), np.uint8)
-        if not field.declared:
+        if not field.has_declared_shape:
             problems.add_size(field.name, pixels.shape, row)
         if pixels.shape == shape:
             x[row] = pixels.reshape(-1)
-        elif not field.declared:
+        elif not field.has_declared_shape:
             problems.bad[row] = True
         else:
             text = f"height, width, channels {pixels.shape}, expected {shape}"
             problems.add(field.name, "wrong size", np.array([row]), text)
-    return x, replace(field, shape=shape, learnt=not field.declared)
+    return x, replace(field, shape=shape, learnt=not field.has_declared_shape)
 
 
-def _check_lengths(field: Field, length: Array, null: Array, problems: Findings, unit: str) -> tuple[int, Array]:
+def _check_lengths(field: Field, length: Array, null: Array, problems: InvalidRows, unit: str) -> tuple[int, Array]:
     """Return the expected sample length and a mask (N,) of the rows with another length.
 
     Without a declared shape, the first row sets the length, and all lengths are counted for the error message.
     """
-    if field.declared:
+    if field.has_declared_shape:
         width = math.prod(field.shape or ())
         wrong = ~null & (length != width)
         if wrong.any():
@@ -296,7 +298,7 @@ def _scatter_rows(field: Field, x: Array, rows: Array, n: int) -> Array:
 
 
 def _check_finite(
-    field: Field, name: str, x: Array, values: pa.Array, problems: Findings, rows: Array | None = None
+    field: Field, name: str, x: Array, values: pa.Array, problems: InvalidRows, rows: Array | None = None
 ) -> None:
     if x.dtype.kind != "f" or float(np.abs(x).max(initial=0.0)) <= field.largest:  # false for NaN, too
         return
@@ -317,7 +319,7 @@ def _find_rows(mask: Array, rows: Array, inner: int) -> Array:
     return hit
 
 
-def nulls(values: pa.Array) -> Array:
+def null_mask(values: pa.Array) -> Array:
     """Return a boolean mask (N,) of the null values."""
     if values.null_count == 0:
         return np.zeros(len(values), bool)

@@ -19,7 +19,7 @@ from sparkdl._text import suggest
 from sparkdl.credentials import redact
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io import decoding
-from sparkdl.data.io.arrow import plain, wider
+from sparkdl.data.io.arrow import find_common_type, logical_type
 from sparkdl.data.io.hive_partitions import parse_partitions, partition_types
 from sparkdl.data.io.normalize import normalize_layout
 from sparkdl.data.io.options import (
@@ -39,7 +39,15 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.storage.filesystems import arrow_filesystem
 
-__all__ = ["FileTable", "conform_batch", "existing", "find_format", "open_files", "parquet_batches", "read_path"]
+__all__ = [
+    "FileTable",
+    "conform_batch",
+    "find_format",
+    "open_files",
+    "parquet_batches",
+    "read_path",
+    "require_local_path",
+]
 
 log = logging.getLogger(__name__)
 
@@ -169,7 +177,7 @@ def find_format(path: str | os.PathLike[str]) -> str:
 
 def _check_supported(reader: TextReader, options: Mapping[str, object]) -> None:
     """Raise ConfigError for a format or option that only Spark implements."""
-    advice = "Pass a Spark DataFrame, or remove training.master from the configuration."
+    advice = "Pass a Spark DataFrame, or remove training.backend from the configuration."
     if reader.format not in ("parquet", *TEXT_FORMATS):
         raise ConfigError(f"Without Spark, the format must be parquet, csv or json; got {reader.format!r}. {advice}")
     if reader.format == "parquet" and options:
@@ -222,7 +230,7 @@ def _read_parquet_schema(file: _File) -> pa.Schema:
     with _translate_errors(file.name), pq.ParquetFile(file.path, filesystem=file.filesystem) as parquet:
         instants = {column.path for column in parquet.schema if column.physical_type == "INT96"}
         utc = pa.timestamp("us", "UTC")
-        return pa.schema([(f.name, utc if f.name in instants else plain(f.type)) for f in parquet.schema_arrow])
+        return pa.schema([(f.name, utc if f.name in instants else logical_type(f.type)) for f in parquet.schema_arrow])
 
 
 def _merge_types(schemas: Mapping[pa.Schema, str], wanted: set[str]) -> dict[str, pa.DataType]:
@@ -232,7 +240,7 @@ def _merge_types(schemas: Mapping[pa.Schema, str], wanted: set[str]) -> dict[str
         check_columns(wanted.intersection(schema.names), schema.names)
         for field in (field for field in schema if field.name in wanted):
             known, first = merged.get(field.name, (field.type, path))
-            if (common := wider(known, field.type)) is None:
+            if (common := find_common_type(known, field.type)) is None:
                 raise DataError(
                     f"column {field.name!r} is {known} in {first}, but {field.type} in {path}, and no type holds "
                     "both. Rewrite one of the files with the other type."
@@ -241,7 +249,7 @@ def _merge_types(schemas: Mapping[pa.Schema, str], wanted: set[str]) -> dict[str
     return {name: common for name, (common, _) in merged.items()}
 
 
-def existing(path: str | os.PathLike[str]) -> Path:
+def require_local_path(path: str | os.PathLike[str]) -> Path:
     """Return a local path as a Path, raising DataError if it does not exist."""
     if not os.path.exists(path):
         raise DataError(f"{path} does not exist. Check the data path.")

@@ -19,7 +19,7 @@ import pyarrow.compute as pc
 
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io import values as formats
-from sparkdl.data.io.arrow import wider
+from sparkdl.data.io.arrow import find_common_type
 from sparkdl.data.io.normalize import NUMBER, normalize_text, trim_and_mask
 from sparkdl.data.io.options import OPTION_HELP, ReaderOptions
 from sparkdl.data.io.values import BOOLEAN, DECIMAL_COMMA, DECIMAL_POINT, ISO, PLAIN, TEXT, parse_values
@@ -78,7 +78,7 @@ class ColumnProfile:
 
 
 def _merge_types(a: pa.DataType, b: pa.DataType) -> pa.DataType | None:
-    return pa.timestamp("us") if {a, b} == {pa.date32(), pa.timestamp("us")} else wider(a, b)
+    return pa.timestamp("us") if {a, b} == {pa.date32(), pa.timestamp("us")} else find_common_type(a, b)
 
 
 def assign_roles(spec: DataSpec, info: DataInfo | None) -> dict[str, Role]:

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl.data.io.arrow import is_list, is_list_view, plain
+from sparkdl.data.io.arrow import is_list, is_list_view, logical_type
 from sparkdl.data.io.values import ISO, rewrite_values
 from sparkdl.data.io.zones import to_wall_clock
 
@@ -23,7 +23,7 @@ ISO_LENGTH = len("2024-01-31T12:00:00.000000")  # of a rewritten timestamp witho
 
 def normalize_layout(values: pa.Array) -> pa.Array:
     """Decode dictionary, run-end, view and extension arrays, also inside lists. The result has type `plain(type)`."""
-    target = plain(values.type)
+    target = logical_type(values.type)
     if target == values.type:
         return values
     if isinstance(values, pa.ExtensionArray):

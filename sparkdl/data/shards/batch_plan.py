@@ -15,14 +15,14 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.errors import ConfigError, DataError
 
-__all__ = ["Array", "Plan"]
+__all__ = ["Array", "BatchPlan"]
 
 MAX_STRATA = 256
 SHUFFLE = 2  # random stream ID, used in the seed (seed, stream, epoch, stratum)
 
 
 @dataclass(frozen=True)
-class Plan:
+class BatchPlan:
     """The minibatches of every epoch, identical for any number of workers.
 
     Args:

@@ -8,15 +8,15 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
-from sparkdl.data.schema import Packing
-from sparkdl.data.shards.hashing import in_validation
-from sparkdl.data.shards.shard import stored_columns
+from sparkdl.data.schema import PackingSpec
+from sparkdl.data.shards.hashing import validation_mask
+from sparkdl.data.shards.shard import batch_to_columns
 from sparkdl.data.stats.dataset import Stats, TrainingRows
 
-__all__ = ["EqualRows", "Occurrences"]
+__all__ = ["DuplicateSplitter", "OccurrenceCounter"]
 
 
-class Occurrences:
+class OccurrenceCounter:
     """Counts how often each row hash has been seen, using 12 bytes per distinct hash.
 
     Hashes are kept in sorted runs, each at least twice as long as the next, so each is re-sorted O(log N) times.
@@ -52,7 +52,7 @@ class Occurrences:
             self._runs.append((values, rows))
 
 
-class EqualRows:
+class DuplicateSplitter:
     """Splits duplicate rows between training and validation according to `valid_fraction`.
 
     Duplicates have the same hash, so they all arrive at one shard with the same provisional split. They are
@@ -62,9 +62,9 @@ class EqualRows:
         stats: Corrections to the training statistics for the rows that were moved.
     """
 
-    def __init__(self, packing: Packing) -> None:
+    def __init__(self, packing: PackingSpec) -> None:
         self.stats = Stats()
-        self._packing, self._seen = packing, Occurrences()
+        self._packing, self._seen = packing, OccurrenceCounter()
 
     def __call__(self, valid: bool, rows: pa.RecordBatch) -> Iterator[tuple[bool, pa.RecordBatch]]:
         """Yield (is validation, rows) for a block whose provisional split is `valid`."""
@@ -73,7 +73,7 @@ class EqualRows:
             yield valid, rows
             return
         h = rows.column("h").to_numpy()
-        stays = in_validation(h, spec.valid_fraction, self._seen.number(h)) == valid
+        stays = validation_mask(h, spec.valid_fraction, self._seen.number(h)) == valid
         if stays.all():
             yield valid, rows
             return
@@ -85,7 +85,7 @@ class EqualRows:
 
     def _update_stats(self, rows: pa.RecordBatch, times: int) -> None:
         """Add moved rows to the training statistics, or remove them if `times` is -1."""
-        columns = stored_columns(rows)
+        columns = batch_to_columns(rows)
         x = columns["x"].reshape(rows.num_rows, -1)
         training_rows = TrainingRows(x, rows.column("y"), columns.get("w"), columns["h"])
         self.stats.learn(self._packing, training_rows, np.ones(len(x), bool), times)

@@ -9,18 +9,18 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
-from sparkdl.data.io.columns import numbers
+from sparkdl.data.io.columns import to_numpy_vector
 
 __all__ = [
     "KEY_BITS",
+    "assign_shards",
     "combine",
     "hash_column",
     "hash_rows",
-    "in_validation",
-    "keyed",
     "mix64",
-    "owner",
+    "prefix_with_key",
     "split_position",
+    "validation_mask",
 ]
 
 KEY_BITS = 40  # leading bits taken from the key; the rest distinguish rows with the same key
@@ -74,9 +74,9 @@ def hash_column(values: pa.Array) -> Array:
         hashes: Array = np.frombuffer(digests, "<u8").astype(np.uint64)[coded.indices.to_numpy()]
         return hashes
     if pa.types.is_floating(kind) or pa.types.is_decimal(kind):
-        floats = numbers(values, np.float64) + 0.0  # -0.0 equals 0.0
+        floats = to_numpy_vector(values, np.float64) + 0.0  # -0.0 equals 0.0
         return mix64(floats.view(np.uint64))
-    return mix64(numbers(values, np.uint64 if pa.types.is_uint64(kind) else np.int64).astype(np.uint64))
+    return mix64(to_numpy_vector(values, np.uint64 if pa.types.is_uint64(kind) else np.int64).astype(np.uint64))
 
 
 def _to_spark_units(values: pa.Array) -> pa.Array:
@@ -116,13 +116,13 @@ def combine(hashes: Sequence[Array]) -> Array:
     return h
 
 
-def keyed(key: Array, content: Array) -> Array:
+def prefix_with_key(key: Array, content: Array) -> Array:
     """Join the top KEY_BITS of the key hash with the low bits of the content hash, so that equal keys stay adjacent."""
     rest = np.uint64((1 << (64 - KEY_BITS)) - 1)
     return (key & ~rest) | (content & rest)
 
 
-def owner(h: Array, parts: int) -> Array:
+def assign_shards(h: Array, parts: int) -> Array:
     """Return the shard index (N,) of each hash. Shard r of P owns the range [r/P, (r+1)/P) * 2**64."""
     return (((h >> np.uint64(32)) * np.uint64(parts)) >> np.uint64(32)).astype(np.int64)
 
@@ -132,7 +132,7 @@ def split_position(h: Array) -> Array:
     return mix64((h >> np.uint64(64 - KEY_BITS)) ^ SPLIT)
 
 
-def in_validation(h: Array, fraction: float, before: Array | None = None) -> Array:
+def validation_mask(h: Array, fraction: float, before: Array | None = None) -> Array:
     """Return a deterministic mask (N,) that selects about `fraction` of the rows or keys for validation.
 
     `before` (N,) counts the earlier duplicates of each row. Each duplicate is shifted by `fraction` * 2**64, modulo

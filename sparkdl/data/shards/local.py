@@ -13,17 +13,17 @@ import pyarrow as pa
 
 from sparkdl.data.info import DataInfo
 from sparkdl.data.labels import LabelMap
-from sparkdl.data.schema import Packing, aligned, resolve
+from sparkdl.data.schema import PackingSpec, align_packing, resolve
 from sparkdl.data.shards.pack import PackedRows, pack_batches
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import Handle
 from sparkdl.data.shards.writer import BATCH_BYTES, PartWriter
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.stats.finalize import conclude
+from sparkdl.data.stats.finalize import build_data_info
 from sparkdl.data.tabular.encoder import Preparation, match_model
 from sparkdl.errors import DataError
 
-__all__ = ["LocalShards", "spool_local"]
+__all__ = ["LocalShards", "write_local_shards"]
 
 
 class LocalShards:
@@ -52,7 +52,7 @@ class LocalShards:
         self.delete()
 
 
-def spool_local(
+def write_local_shards(
     batches: Iterable[pa.RecordBatch],
     spec: DataSpec,
     shards: int | Placement,
@@ -80,7 +80,7 @@ def spool_local(
         DataError: If the data is empty or invalid.
     """
     parts = shards if isinstance(shards, int) else len(shards.parts)
-    spec.check_spool(parts, valid is not None)
+    spec.check_for_training(parts, valid is not None)
     placement = Placement.of(shards) if isinstance(shards, int) else shards
     directory = os.path.join(folder, f"sparkdl-{uuid.uuid4().hex}")
     try:
@@ -95,7 +95,7 @@ def spool_local(
             for block in blocks:
                 writers[block.part].add(block)
             handles = tuple(writer.close() for writer in writers)
-        return LocalShards(handles, conclude(handles, packing, labels, preprocess, placement), directory)
+        return LocalShards(handles, build_data_info(handles, packing, labels, preprocess, placement), directory)
     except BaseException:
         shutil.rmtree(directory, ignore_errors=True)
         raise
@@ -107,12 +107,12 @@ def _pack(
     placement: Placement,
     valid: bool | None,
     preprocess: Preparation | None,
-    like: Packing | None = None,
-) -> tuple[Packing, Iterator[PackedRows]]:
+    like: PackingSpec | None = None,
+) -> tuple[PackingSpec, Iterator[PackedRows]]:
     stream = iter(batches)
     first = next(stream, None)
     if first is None:
         raise DataError("the data have no rows. Check the path, the filter and the dates.")
-    packing = match_model(resolve(spec if like is None else like.further, first.schema), preprocess)
-    packing = packing if like is None else aligned(packing, like)
+    packing = match_model(resolve(spec if like is None else like.validation_spec, first.schema), preprocess)
+    packing = packing if like is None else align_packing(packing, like)
     return packing, pack_batches(chain([first], stream), packing, placement, int(bool(valid)), valid)

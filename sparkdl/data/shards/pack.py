@@ -11,21 +11,29 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
-from sparkdl.data.io.columns import column, matrix, nulls, numeric, scalar
-from sparkdl.data.schema import Field, Packing
-from sparkdl.data.shards.hashing import combine, hash_column, hash_rows, in_validation, keyed
+from sparkdl.data.io.columns import column, matrix, null_mask, scalar, to_numeric_array
+from sparkdl.data.schema import Field, PackingSpec
+from sparkdl.data.shards.hashing import combine, hash_column, hash_rows, prefix_with_key, validation_mask
 from sparkdl.data.shards.placement import Placement
-from sparkdl.data.shards.shard import Rows, attach_payloads, stored_rows
-from sparkdl.data.stats.dataset import Stats, TrainingRows, complaint
-from sparkdl.data.stats.invalid_rows import Findings
+from sparkdl.data.shards.shard import Rows, attach_payloads, batch_to_rows
+from sparkdl.data.stats.dataset import Stats, TrainingRows, format_row_errors
+from sparkdl.data.stats.invalid_rows import InvalidRows
 from sparkdl.data.tabular.columns import record_type
-from sparkdl.data.tabular.entries import as_columns
-from sparkdl.data.tabular.records import Coded, records
+from sparkdl.data.tabular.entries import expand_vectors
+from sparkdl.data.tabular.records import EncodedCategories, pack_records
 from sparkdl.data.tags import encode_tags
 from sparkdl.data.text.values import max_batch_rows, pack_payloads
 from sparkdl.errors import DataError
 
-__all__ = ["FLUSH_BYTES", "LabelledRows", "PackedRows", "joined", "labelled_rows", "pack_batches", "packed_rows"]
+__all__ = [
+    "FLUSH_BYTES",
+    "LabelledRows",
+    "PackedRows",
+    "concat_batches",
+    "pack_batches",
+    "pack_features",
+    "pack_labeled_rows",
+]
 
 FLUSH_BYTES = 8 << 20  # buffered by a task before it emits blocks
 FIRST_ROWS = 64  # read first to infer an undeclared shape
@@ -50,7 +58,7 @@ class LabelledRows(NamedTuple):
 
 def pack_batches(
     batches: Iterable[pa.RecordBatch],
-    packing: Packing,
+    packing: PackingSpec,
     placement: Placement,
     place: int = 0,
     valid: bool | None = None,
@@ -87,7 +95,7 @@ def pack_batches(
     yield PackedRows(place % len(placement.parts), False, None, packer.stats.to_json())
 
 
-def packed_rows(batch: pa.RecordBatch, packing: Packing, start: int = 0) -> tuple[Array, Array]:
+def pack_features(batch: pa.RecordBatch, packing: PackingSpec, start: int = 0) -> tuple[Array, Array]:
     """Validate and pack the features of a batch for prediction.
 
     Args:
@@ -101,47 +109,47 @@ def packed_rows(batch: pa.RecordBatch, packing: Packing, start: int = 0) -> tupl
     Raises:
         DataError: If a row is invalid and `handle_invalid` does not allow that.
     """
-    problems, field = Findings(batch.num_rows, start=start), packing.features
+    problems, field = InvalidRows(batch.num_rows, start=start), packing.features
     if field.kind == "table":
-        x, _ = records(field.table, as_columns(batch, packing.spec, problems), packing.spec.missing, problems)
+        x, _ = pack_records(field.table, expand_vectors(batch, packing.spec, problems), packing.spec.missing, problems)
         x = attach_payloads(x, pack_payloads(field.table, batch, packing.spec.missing, problems, x))
     else:
         x, field = matrix(field, batch, problems)
     stats = Stats()
-    stats.add_findings(problems)
-    text = complaint(stats, packing)
+    stats.add_invalid_rows(problems)
+    text = format_row_errors(stats, packing)
     if text is not None:
         raise DataError(text)
     x = x[~problems.bad] if problems.bad.any() else x
     if field.kind == "table":
         return x, ~problems.bad
-    x = numeric(field, x)
+    x = to_numeric_array(field, x)
     return x.reshape(len(x), *(field.shape or ())), ~problems.bad
 
 
-def labelled_rows(batch: pa.RecordBatch, packing: Packing, start: int = 0) -> LabelledRows | None:
-    """Pack features, label and weight in batch order, like `packed_rows`. Return None if no row is valid."""
+def pack_labeled_rows(batch: pa.RecordBatch, packing: PackingSpec, start: int = 0) -> LabelledRows | None:
+    """Pack features, label and weight in batch order, like `pack_features`. Return None if no row is valid."""
     packer = _Packer(packing, 0, valid=True)  # validation rows add no statistics
     packer.stats.rows = start
     packed = packer.pack(batch)
-    if text := complaint(packer.stats, packing):
+    if text := format_row_errors(packer.stats, packing):
         raise DataError(text)
     if packed is None:
         return None
-    return LabelledRows(stored_rows(packed[0]), packed[0].column("h").to_numpy(), packer.usable)
+    return LabelledRows(batch_to_rows(packed[0]), packed[0].column("h").to_numpy(), packer.usable)
 
 
 class _Packer:
     """Packs one task's input slice by slice, inferring undeclared shapes from the first rows."""
 
-    def __init__(self, packing: Packing, place: int, valid: bool | None) -> None:
+    def __init__(self, packing: PackingSpec, place: int, valid: bool | None) -> None:
         assert packing.label is not None
         self.spec, self.features, self.label = packing.spec, packing.features, packing.label
         self._packing = packing
         self.stats = Stats()
         self.usable: Array = np.empty(0, bool)  # valid rows of the last slice
         self._partition, self._valid = place, valid
-        self._categories: dict[str, Coded] = {}
+        self._categories: dict[str, EncodedCategories] = {}
         self._payloads: Array | None = None
 
     @property
@@ -154,10 +162,10 @@ class _Packer:
 
     def pack(self, piece: pa.RecordBatch) -> tuple[pa.RecordBatch, Array] | None:
         """Return the valid rows, packed, and their validation mask. Return None if no row is valid."""
-        spec, problems = self.spec, Findings(piece.num_rows, self._partition, self.stats.rows)
+        spec, problems = self.spec, InvalidRows(piece.num_rows, self._partition, self.stats.rows)
         if self.features.kind == "table":
-            table = as_columns(piece, spec, problems)
-            rows, self._categories = records(self.features.table, table, spec.missing, problems)
+            table = expand_vectors(piece, spec, problems)
+            rows, self._categories = pack_records(self.features.table, table, spec.missing, problems)
             self._payloads = pack_payloads(self.features.table, table, spec.missing, problems, rows)
             x = rows.view(f"V{rows.itemsize}")[:, None]
         else:
@@ -165,8 +173,8 @@ class _Packer:
         y = self._read_target(piece, problems)
         w = None if spec.weight is None else _read_weights(spec.weight, piece, problems)
         for name in filter(None, (*spec.key, spec.valid_column)):
-            problems.add(name, "null", np.flatnonzero(nulls(column(piece, name))), "null")
-        self.stats.add_findings(problems)
+            problems.add(name, "null", np.flatnonzero(null_mask(column(piece, name))), "null")
+        self.stats.add_invalid_rows(problems)
         kept = ~problems.bad if spec.unlabelled is None else ~problems.bad & self._has_label(y, spec.unlabelled)
         self.usable = kept
         if not kept.any():
@@ -180,7 +188,7 @@ class _Packer:
             w = None if w is None else w.filter(ok)
         return self._assemble(piece, np.ascontiguousarray(x), y, w)
 
-    def _read_target(self, piece: pa.RecordBatch, problems: Findings) -> pa.Array:
+    def _read_target(self, piece: pa.RecordBatch, problems: InvalidRows) -> pa.Array:
         if self.label.kind == "tags":
             return _to_fixed_binary(encode_tags(piece, self.label.name, self.spec.tags, problems))
         if self.label.kind not in ("list", "vector", "scalars"):
@@ -203,7 +211,7 @@ class _Packer:
         elif spec.valid_column is not None:
             valid = np.asarray(column(piece, spec.valid_column).to_numpy(zero_copy_only=False))
         else:
-            valid = in_validation(h, spec.valid_fraction)
+            valid = validation_mask(h, spec.valid_fraction)
         self.stats.shapes.add((self.features.shape or (), self.label.shape or ()))
         rows = TrainingRows(x, y, None if w is None else w.to_numpy(), h, self._categories)
         self.stats.learn(self._packing, rows, ~valid)
@@ -218,12 +226,12 @@ class _Packer:
         return pa.RecordBatch.from_arrays([a for _, a in columns], schema=pa.schema([f for f, _ in columns])), valid
 
 
-def joined(batches: list[pa.RecordBatch]) -> pa.RecordBatch:
+def concat_batches(batches: list[pa.RecordBatch]) -> pa.RecordBatch:
     """Concatenate batches that have the same schema."""
     return pa.Table.from_batches(batches).combine_chunks().to_batches()[0]
 
 
-def _read_weights(name: str, piece: pa.RecordBatch, problems: Findings) -> pa.Array:
+def _read_weights(name: str, piece: pa.RecordBatch, problems: InvalidRows) -> pa.Array:
     w = scalar(Field((name,), "float", "float64"), piece, problems)
     negative = np.flatnonzero(w.to_numpy() < 0)
     if len(negative):
@@ -235,7 +243,7 @@ def _hash(key: tuple[str, ...], piece: pa.RecordBatch, x: Array, y: pa.Array, w:
     content = [hash_rows(x.view(np.uint8)), hash_column(y), *([] if w is None else [hash_column(w)])]
     if not key:
         return combine(content)
-    return keyed(combine([hash_column(column(piece, name)) for name in key]), combine(content))
+    return prefix_with_key(combine([hash_column(column(piece, name)) for name in key]), combine(content))
 
 
 def _to_fixed_binary(x: Array) -> pa.Array:
@@ -252,7 +260,7 @@ def _attach_metadata(name: str, values: pa.Array, field: Field) -> tuple[pa.Fiel
 
 def _split(pending: list[tuple[pa.RecordBatch, Array]]) -> Iterator[PackedRows]:
     """Split buffered rows into one block per group, where group = 2 * shard + is_validation."""
-    rows = joined([r for r, _ in pending])
+    rows = concat_batches([r for r, _ in pending])
     group = np.concatenate([g for _, g in pending])
     if (group != group[0]).any():
         order = np.argsort(group, kind="stable")

@@ -8,7 +8,7 @@ from functools import cached_property
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.data.shards.hashing import owner
+from sparkdl.data.shards.hashing import assign_shards
 from sparkdl.errors import InvalidValueError
 
 __all__ = ["Placement"]
@@ -47,7 +47,7 @@ class Placement:
 
     def ranks_of(self, h: Array) -> Array:
         """Return the rank (N,) that reads each row, given the row hashes h (N,)."""
-        return self._range_ranks[owner(h, len(self._range_ranks))]
+        return self._range_ranks[assign_shards(h, len(self._range_ranks))]
 
     def ranges_of(self, rank: int) -> list[int]:
         """Return the indices of the hash ranges that `rank` reads."""
@@ -55,7 +55,7 @@ class Placement:
         return indices
 
     @property
-    def largest_share(self) -> float:
+    def largest_partition_fraction(self) -> float:
         """The fraction of all hash ranges that is in the largest partition."""
         return float(np.bincount(self._range_ranks).max() / len(self._range_ranks))
 

@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.data.info import DataInfo
-from sparkdl.data.shards.hashing import owner
+from sparkdl.data.shards.hashing import assign_shards
 from sparkdl.data.shards.shard import Handle, Rows, Shard
 
 __all__ = ["Batch", "ShardReader"]
@@ -65,7 +65,9 @@ class ShardReader:
 
     def ranges(self, count: int) -> list[tuple[slice, slice]]:
         """Return the (training, validation) row slices for each of `count` equal hash ranges."""
-        bounds = [np.searchsorted(owner(s.hashes, count), np.arange(count + 1)) for s in (self._train, self._valid)]
+        bounds = [
+            np.searchsorted(assign_shards(s.hashes, count), np.arange(count + 1)) for s in (self._train, self._valid)
+        ]
         train, valid = ([slice(*pair) for pair in pairwise(each.tolist())] for each in bounds)
         return list(zip(train, valid, strict=True))
 

@@ -14,7 +14,16 @@ from sparkdl._typing import Array
 from sparkdl.data.shards.records import Record, record
 from sparkdl.errors import SparkdlError
 
-__all__ = ["Handle", "Piece", "Rows", "Shard", "ShardMissing", "attach_payloads", "stored_columns", "stored_rows"]
+__all__ = [
+    "Handle",
+    "Rows",
+    "Shard",
+    "ShardFile",
+    "ShardMissing",
+    "attach_payloads",
+    "batch_to_columns",
+    "batch_to_rows",
+]
 
 RESIDENT_BYTES = 64 << 20  # larger files have their pages released after each access
 
@@ -23,7 +32,7 @@ class ShardMissing(SparkdlError):
     """A shard file is absent or does not match its handle, so the shard must be rebuilt."""
 
 
-class Piece(NamedTuple):
+class ShardFile(NamedTuple):
     """Description of one shard file.
 
     Attributes:
@@ -50,8 +59,8 @@ class Handle(NamedTuple):
     """
 
     part: int
-    train: Piece
-    valid: Piece
+    train: ShardFile
+    valid: ShardFile
     stats: str
 
 
@@ -75,7 +84,7 @@ class Shard:
         ShardMissing: If the file is absent or its checksum does not match.
     """
 
-    def __init__(self, piece: Piece) -> None:
+    def __init__(self, piece: ShardFile) -> None:
         self.rows = piece.rows
         self._path = piece.path
         self._map: mmap.mmap | None = None
@@ -93,7 +102,7 @@ class Shard:
         self._order = np.argsort(hashes, kind="stable").astype(np.uint32 if self.rows < 2**32 else np.int64)
 
     @classmethod
-    def open(cls, piece: Piece) -> Shard:
+    def open(cls, piece: ShardFile) -> Shard:
         """Memory-map the file `piece`. Raises ShardMissing if it is absent or its checksum does not match."""
         return cls(piece)
 
@@ -151,7 +160,7 @@ class Shard:
             for i in range(reader.num_record_batches):
                 batch = reader.get_batch(i)
                 self._record = record(batch.schema.field("x").metadata[b"dtype"].decode())
-                self._batches.append(stored_columns(batch))
+                self._batches.append(batch_to_columns(batch))
                 self._page_ranges.append(_find_page_range(batch, buffer.address))
                 hashes.append(self._batches[i]["h"].copy())
                 self._release(i)
@@ -178,16 +187,16 @@ def attach_payloads(records: Array, payloads: Array | None) -> Array:
     return rows
 
 
-def stored_rows(batch: pa.RecordBatch) -> Rows:
+def batch_to_rows(batch: pa.RecordBatch) -> Rows:
     """Convert a batch of packed rows to NumPy arrays, keeping their order."""
-    columns = stored_columns(batch)
+    columns = batch_to_columns(batch)
     rows, packed = np.arange(batch.num_rows), record(batch.schema.field("x").metadata[b"dtype"].decode())
     x = columns["x"] if packed is None else packed.matrix(columns["x"])
     payloads = _take_rows(columns["v"], rows) if "v" in columns else None
     return Rows(attach_payloads(x, payloads), _take_rows(columns["y"], rows), columns.get("w"))
 
 
-def stored_columns(batch: pa.RecordBatch) -> dict[str, Any]:
+def batch_to_columns(batch: pa.RecordBatch) -> dict[str, Any]:
     """Return a zero-copy view of each column in a batch of packed rows, by name."""
     return {f.name: _view(f, batch.column(f.name)) for f in batch.schema}
 

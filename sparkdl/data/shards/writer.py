@@ -12,10 +12,10 @@ from contextlib import contextmanager, suppress
 import numpy as np
 import pyarrow as pa
 
-from sparkdl.data.schema import Packing
-from sparkdl.data.shards.duplicates import EqualRows
-from sparkdl.data.shards.pack import PackedRows, joined
-from sparkdl.data.shards.shard import Handle, Piece
+from sparkdl.data.schema import PackingSpec
+from sparkdl.data.shards.duplicates import DuplicateSplitter
+from sparkdl.data.shards.pack import PackedRows, concat_batches
+from sparkdl.data.shards.shard import Handle, ShardFile
 from sparkdl.data.stats.dataset import Stats
 from sparkdl.errors import TrainingError
 
@@ -53,15 +53,15 @@ class ShardWriter:
             with _explain_full_disk(self._path, self._written):
                 self._flush()
 
-    def close(self) -> Piece:
+    def close(self) -> ShardFile:
         """Finish the file and return its description."""
         if not self._rows:
-            return Piece("", 0, 0, 0)
+            return ShardFile("", 0, 0, 0)
         with _explain_full_disk(self._path, self._written):
             self._flush()
             self._close_file()
         os.replace(self._temporary_path, self._path)
-        return Piece(self._path, self._rows, os.path.getsize(self._path), self._checksum % 2**64)
+        return ShardFile(self._path, self._rows, os.path.getsize(self._path), self._checksum % 2**64)
 
     def discard(self) -> None:
         """Close and delete the file, whether or not it is complete."""
@@ -77,7 +77,7 @@ class ShardWriter:
             self._out = pa.ipc.new_file(self._file, self._schema)
         if self._pending:
             large = min(rows.nbytes for rows in self._pending) >= self._batch_bytes // 4
-            for rows in self._pending if large else [joined(self._pending)]:
+            for rows in self._pending if large else [concat_batches(self._pending)]:
                 self._out.write_batch(rows)
                 self._written += rows.nbytes
         self._pending.clear()
@@ -113,12 +113,14 @@ class PartWriter:
     on error. File names are unique, so a retried or speculative task cannot overwrite a file that is in use.
     """
 
-    def __init__(self, part: int, folder: str, batch_bytes: int = BATCH_BYTES, packing: Packing | None = None) -> None:
+    def __init__(
+        self, part: int, folder: str, batch_bytes: int = BATCH_BYTES, packing: PackingSpec | None = None
+    ) -> None:
         os.makedirs(folder, mode=0o700, exist_ok=True)
         name = os.path.join(folder, f"shard-{part:05d}-{uuid.uuid4().hex[:12]}")
         self.part = part
         self._files = {valid: ShardWriter(f"{name}.{split}.arrow", batch_bytes) for valid, split in enumerate(SPLITS)}
-        self._stats, self._duplicates = Stats(), None if packing is None else EqualRows(packing)
+        self._stats, self._duplicates = Stats(), None if packing is None else DuplicateSplitter(packing)
 
     def add(self, block: PackedRows) -> None:
         """Write a block of rows, or merge a block of statistics."""

@@ -20,31 +20,31 @@ from sparkdl._typing import Array
 __all__ = [
     "Groups",
     "TableReader",
-    "bundled",
-    "grouped",
-    "named_column",
-    "read_by_spark",
+    "bundle_columns",
+    "plan_spark_read",
+    "quote_column",
     "repartition_by_id",
-    "restored",
+    "select_bundles",
+    "unbundle_columns",
 ]
 
 Groups = tuple[tuple[int, ...], ...]  # for each bundle, the indices of its original columns
 TableReader = Callable[[Iterator[pa.RecordBatch]], Iterator[pa.RecordBatch]]  # task input -> data batches
 
 
-def bundled(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, Groups]:
+def select_bundles(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, Groups]:
     """Select the named columns as bundles (see `grouped`), renamed c0, c1, ... since mapInArrow rejects some names."""
-    columns, groups = grouped(df, names)
+    columns, groups = bundle_columns(df, names)
     return df.select(*(c.alias(f"c{i}") for i, c in enumerate(columns))), groups
 
 
-def read_by_spark(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, TableReader]:
+def plan_spark_read(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, TableReader]:
     """Return a DataFrame of bundled columns, and the function that unbundles its batches in a task."""
-    columns, groups = bundled(df, names)
+    columns, groups = select_bundles(df, names)
     return columns, partial(_unbundle_batches, tuple(names), groups)
 
 
-def grouped(df: DataFrame, names: Sequence[str]) -> tuple[list[Column], Groups]:
+def bundle_columns(df: DataFrame, names: Sequence[str]) -> tuple[list[Column], Groups]:
     """Bundle numeric columns of equal type into arrays. Return the new columns and each one's indices in `names`."""
     by_type: dict[DataType | int, list[int]] = {}
     for index, name in enumerate(names):
@@ -52,11 +52,11 @@ def grouped(df: DataFrame, names: Sequence[str]) -> tuple[list[Column], Groups]:
         is_numeric = isinstance(kind, NumericType | BooleanType)
         by_type.setdefault(kind if is_numeric else index, []).append(index)
     groups = tuple(map(tuple, by_type.values()))
-    columns = [[named_column(names[index]) for index in group] for group in groups]
+    columns = [[quote_column(names[index]) for index in group] for group in groups]
     return [group[0] if len(group) == 1 else F.array(*group) for group in columns], groups
 
 
-def restored(batch: pa.RecordBatch, names: Sequence[str], groups: Groups) -> pa.RecordBatch:
+def unbundle_columns(batch: pa.RecordBatch, names: Sequence[str], groups: Groups) -> pa.RecordBatch:
     """Split a batch of bundled columns back into the original columns."""
     columns: dict[int, pa.Array] = {}
     n = batch.num_rows
@@ -72,7 +72,7 @@ def restored(batch: pa.RecordBatch, names: Sequence[str], groups: Groups) -> pa.
 def _unbundle_batches(
     names: Sequence[str], groups: Groups, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
-    return (restored(batch, names, groups) for batch in batches)
+    return (unbundle_columns(batch, names, groups) for batch in batches)
 
 
 @lru_cache(maxsize=8)  # most batches have the same number of rows
@@ -88,7 +88,7 @@ def repartition_by_id(df: DataFrame, parts: int, name: str) -> DataFrame:
         return df.repartitionById(parts, name)
     # Up to Spark 4.0 there is only hash partitioning, so map each ID to a number that hashes to it.
     numbers = F.array(*(F.lit(number) for number in _numbers_by_hash(parts)))
-    return df.repartition(parts, F.get(numbers, named_column(name)))
+    return df.repartition(parts, F.get(numbers, quote_column(name)))
 
 
 @lru_cache(maxsize=8)
@@ -115,6 +115,6 @@ def _murmur3(numbers: Array) -> Array:
     return h.view(np.int32)
 
 
-def named_column(name: str) -> Column:
+def quote_column(name: str) -> Column:
     """Refer to a column by its literal name, which may contain dots or backticks."""
     return F.col("`" + name.replace("`", "``") + "`")

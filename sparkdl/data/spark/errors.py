@@ -17,7 +17,7 @@ except ImportError:  # Spark Connect clients may lack py4j
 from sparkdl.data.spark.session import is_connect, worker_python
 from sparkdl.errors import DataError, TrainingError
 
-__all__ = ["SPARK_ENDED", "SPARK_ERRORS", "readable", "spooling_error"]
+__all__ = ["SPARK_ENDED", "SPARK_ERRORS", "convert_ingest_error", "summarize_error"]
 
 SPARK_ERRORS: tuple[type[Exception], ...] = (Py4JError, PySparkException)  # raised by a failed job
 SPARK_ENDED: tuple[type[Exception], ...] = (*SPARK_ERRORS, OSError)  # raised once the JVM or server has stopped
@@ -33,7 +33,7 @@ JAVA_ERROR = re.compile(r"^(?:Caused by)?: ?[\w.$]+: (.*)$", re.M)
 HEADER_ERROR = re.compile(r"CSV header does not.*?Expected: (.*?) but found: (.*?)\n\s*CSV file: (\S+)", re.DOTALL)
 
 
-def readable(error: BaseException) -> str:
+def summarize_error(error: BaseException) -> str:
     """Return the root cause of a failed Spark job in a sentence or two, without stack traces."""
     text = str(error)
     if header := HEADER_ERROR.search(text):
@@ -68,13 +68,13 @@ def _describe_scratch_dir() -> str:
     return "" if session is None else f" (now {session.conf.get('spark.local.dir', tempfile.gettempdir())})"
 
 
-def spooling_error(error: Exception) -> Exception:
+def convert_ingest_error(error: Exception) -> Exception:
     """Convert a Spark exception raised while writing shards to a DataError or TrainingError."""
     text = str(error)
     is_query_error = isinstance(error, PySparkException) and not isinstance(error, PythonException)
     if is_query_error or f"{DataError.__module__}.{DataError.__name__}" in text or READ_ERROR.search(text):
-        return DataError(readable(error))
-    return TrainingError(f"Spark could not prepare the data: {readable(error)}")
+        return DataError(summarize_error(error))
+    return TrainingError(f"Spark could not prepare the data: {summarize_error(error)}")
 
 
 def _describe_interpreter() -> str:

@@ -41,10 +41,10 @@ from sparkdl.data.io.options import (
     select_storable,
 )
 from sparkdl.data.io.text_table import ScanResult, Split, TextReader, TextTable, merge_profiles
-from sparkdl.data.spark.columns import named_column
-from sparkdl.data.spark.errors import SPARK_ERRORS, readable
+from sparkdl.data.spark.columns import quote_column
+from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.data.spark.native_csv import read_natively
-from sparkdl.data.spark.session import is_connect, use_own_python
+from sparkdl.data.spark.session import is_connect, use_driver_python
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import DataError
 from sparkdl.versions import from_arrow_schema, to_arrow_schema
@@ -110,7 +110,7 @@ def read_files(
         else:
             rows, choices = _read_text(_load_lines(spark, paths, listing), reader, name)
     except SPARK_ERRORS as error:
-        raise DataError(f"{name} cannot be read as {file_format or 'parquet'}: {readable(error)}") from error
+        raise DataError(f"{name} cannot be read as {file_format or 'parquet'}: {summarize_error(error)}") from error
     return rows if spec is None and info is not None else _attach_choices(rows, choices, reader.inference.label)
 
 
@@ -122,7 +122,7 @@ def get_choices(df: DataFrame) -> ReaderChoices | None:
 
 def _attach_choices(df: DataFrame, choices: ReaderChoices, label: str | None) -> DataFrame:
     carrier, metadata = label if label in df.columns else df.columns[-1], {CHOICES_KEY: json.dumps(choices)}
-    return df.select(*(named_column(n).alias(n, metadata=metadata if n == carrier else {}) for n in df.columns))
+    return df.select(*(quote_column(n).alias(n, metadata=metadata if n == carrier else {}) for n in df.columns))
 
 
 def _has_delta_log(spark: Any, path: str) -> bool:
@@ -152,7 +152,7 @@ def _load_lines(spark: SparkSession, paths: list[str], options: Mapping[str, Any
 
 
 def _read_text(source: DataFrame, reader: TextReader, name: str) -> tuple[DataFrame, ReaderChoices]:
-    use_own_python(source.sparkSession)
+    use_driver_python(source.sparkSession)
     start, length, size = (F.col(f"_metadata.file_{key}") for key in ("block_start", "block_length", "size"))
     lines = source.select(
         F.col("_metadata.file_path").alias("uri"),
@@ -185,7 +185,7 @@ def _read_text(source: DataFrame, reader: TextReader, name: str) -> tuple[DataFr
     # Naive times are features as written. In all other columns they get Spark's usual type, in the session time zone.
     naive = [f.name for f in schema if f.dataType == T.TimestampNTZType() and f.name not in reader.inference.roles]
     if naive and reader.inference.default_role == "unused":
-        rows = rows.withColumns({key: named_column(key).cast("timestamp") for key in naive})
+        rows = rows.withColumns({key: quote_column(key).cast("timestamp") for key in naive})
     return rows, table.choices
 
 

@@ -17,7 +17,7 @@ from pyspark import StorageLevel
 from pyspark.sql import DataFrame
 from pyspark.sql.types import StringType, StructField, StructType
 
-from sparkdl.data.shards.shard import Handle, Piece
+from sparkdl.data.shards.shard import Handle, ShardFile
 from sparkdl.data.spark.session import count_slots, is_connect, require_executors
 
 if TYPE_CHECKING:
@@ -27,20 +27,20 @@ __all__ = [
     "HANDLES",
     "HandleFrame",
     "HandleRdd",
-    "KeptHandles",
+    "PersistedHandles",
+    "decode_handles",
+    "encode_handle",
     "freeze_modules",
-    "handle_row",
-    "handles_in",
-    "persisted",
+    "persist_handles",
 ]
 
 HANDLES = StructType([StructField("handle", StringType())])
-NOWHERE = Handle(0, Piece("", 0, 0, 0), Piece("", 0, 0, 0), "")
+NOWHERE = Handle(0, ShardFile("", 0, 0, 0), ShardFile("", 0, 0, 0), "")
 SWEPT = 1 << 14  # more rows than any cluster has cores
 _frozen_modules = 0  # number of loaded modules at the last call of `freeze_modules`
 
 
-class KeptHandles(Protocol):
+class PersistedHandles(Protocol):
     """The persisted shard handles of a fit, in a classic or Spark Connect session."""
 
     def collect(self) -> tuple[Handle, ...]:
@@ -102,7 +102,7 @@ class HandleFrame:
         return self._checkpoint
 
     def collect(self) -> tuple[Handle, ...]:
-        return tuple(sorted(handles_in(self.frame.toArrow().to_batches())))
+        return tuple(sorted(decode_handles(self.frame.toArrow().to_batches())))
 
     def foreach(self, fn: Callable[[Handle], None]) -> None:
         """Call `fn` next to each shard. If writing failed, call it with a dummy handle in one task per core."""
@@ -116,17 +116,17 @@ class HandleFrame:
         """Do nothing: Spark frees the checkpoint once the DataFrame is no longer referenced."""
 
 
-def persisted(written: DataFrame) -> HandleRdd | HandleFrame:
+def persist_handles(written: DataFrame) -> HandleRdd | HandleFrame:
     """Persist a DataFrame of shard handles in the cheapest form that its session supports."""
     return HandleFrame(written) if is_connect(written.sparkSession) else HandleRdd(written)
 
 
-def handle_row(handle: Handle) -> pa.RecordBatch:
+def encode_handle(handle: Handle) -> pa.RecordBatch:
     """Encode a handle as one row of the `HANDLES` schema."""
     return pa.RecordBatch.from_arrays([pa.array([json.dumps(handle)])], ["handle"])
 
 
-def handles_in(batches: Any) -> Iterator[Handle]:
+def decode_handles(batches: Any) -> Iterator[Handle]:
     """Decode the handles in record batches of the `HANDLES` schema."""
     for batch in batches:
         yield from map(_parse_handle, batch.column(0).to_pylist())
@@ -146,7 +146,7 @@ def freeze_modules() -> None:
 
 
 def _visit(fn: Callable[[Handle], None], written: bool, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    for handle in handles_in(batches) if written else (NOWHERE for _ in batches):
+    for handle in decode_handles(batches) if written else (NOWHERE for _ in batches):
         fn(handle)
     return iter(())
 
@@ -158,4 +158,4 @@ def _read_handle_row(row: tuple[str]) -> Handle:
 
 def _parse_handle(text: str) -> Handle:
     part, train, valid, stats = json.loads(text)
-    return Handle(part, Piece(*train), Piece(*valid), stats)
+    return Handle(part, ShardFile(*train), ShardFile(*valid), stats)

@@ -27,25 +27,25 @@ from pyspark.sql.types import StructField, StructType
 
 from sparkdl.data.info import DataInfo
 from sparkdl.data.labels import LabelMap
-from sparkdl.data.schema import Packing, aligned, check_columns, resolve
+from sparkdl.data.schema import PackingSpec, align_packing, check_columns, resolve
 from sparkdl.data.shards.pack import FLUSH_BYTES, PackedRows, pack_batches
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import Handle
 from sparkdl.data.shards.wire import from_wire, to_wire
 from sparkdl.data.shards.writer import PartWriter
-from sparkdl.data.spark.columns import TableReader, read_by_spark, repartition_by_id
-from sparkdl.data.spark.errors import SPARK_ERRORS, readable, spooling_error
+from sparkdl.data.spark.columns import TableReader, plan_spark_read, repartition_by_id
+from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error, summarize_error
 from sparkdl.data.spark.files import get_choices
-from sparkdl.data.spark.handles import HANDLES, KeptHandles, freeze_modules, handle_row, persisted
-from sparkdl.data.spark.parquet_scan import is_not_plain, read_by_tasks
-from sparkdl.data.spark.session import use_own_python
+from sparkdl.data.spark.handles import HANDLES, PersistedHandles, encode_handle, freeze_modules, persist_handles
+from sparkdl.data.spark.parquet_scan import is_direct_read_error, plan_direct_read
+from sparkdl.data.spark.session import use_driver_python
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.stats.finalize import conclude
+from sparkdl.data.stats.finalize import build_data_info
 from sparkdl.data.tabular.encoder import Preparation, match_model
 from sparkdl.errors import DataError, TrainingError
 from sparkdl.versions import to_arrow_schema
 
-__all__ = ["SparkShards", "freeze_modules", "packing_of", "readable", "scratch_folder", "spool"]
+__all__ = ["SparkShards", "freeze_modules", "resolve_packing", "scratch_folder", "summarize_error", "write_shards"]
 
 log = logging.getLogger(__name__)
 
@@ -64,7 +64,7 @@ class SparkShards:
 
     def __init__(
         self,
-        kept: KeptHandles,
+        kept: PersistedHandles,
         handles: tuple[Handle, ...],
         info: DataInfo,
         folder: str,
@@ -106,7 +106,7 @@ class SparkShards:
         self.delete()
 
 
-def spool(
+def write_shards(
     df: DataFrame,
     spec: DataSpec,
     shards: int | Placement,
@@ -132,32 +132,36 @@ def spool(
         TrainingError: If the Spark job fails for another reason.
     """
     parts = shards if isinstance(shards, int) else len(shards.parts)
-    spec.check_spool(parts, valid_df is not None)
+    spec.check_for_training(parts, valid_df is not None)
     placement = Placement.of(shards) if isinstance(shards, int) else shards
     started, folder = time.monotonic(), f"sparkdl-{uuid.uuid4().hex}"
-    kept: KeptHandles | None = None
-    use_own_python(df.sparkSession)
+    kept: PersistedHandles | None = None
+    use_driver_python(df.sparkSession)
     try:
-        packing = match_model(packing_of(df, spec), preprocess)
+        packing = match_model(resolve_packing(df, spec), preprocess)
         tables = [(df, packing, None if valid_df is None else False)]
         if valid_df is not None:
             tables.append(
-                (valid_df, aligned(match_model(packing_of(valid_df, packing.further), preprocess), packing), True)
+                (
+                    valid_df,
+                    align_packing(match_model(resolve_packing(valid_df, packing.validation_spec), preprocess), packing),
+                    True,
+                )
             )
         try:
-            kept = persisted(_plan_write(tables, placement, folder, share, scan=True))
+            kept = persist_handles(_plan_write(tables, placement, folder, share, scan=True))
             handles = kept.collect()
         except SPARK_ERRORS as e:
-            if not is_not_plain(e):
+            if not is_direct_read_error(e):
                 raise
-            kept = persisted(_plan_write(tables, placement, folder, share, scan=False))
+            kept = persist_handles(_plan_write(tables, placement, folder, share, scan=False))
             handles = kept.collect()
-        info = conclude(handles, packing, labels, preprocess, placement)
+        info = build_data_info(handles, packing, labels, preprocess, placement)
     except BaseException as e:
         if kept is not None:  # else nothing has been written
             _delete_shards(kept, folder)
         if isinstance(e, SPARK_ERRORS):
-            raise spooling_error(e) from e
+            raise convert_ingest_error(e) from e
         raise
     if (choices := get_choices(df)) is not None:
         info = replace(info, csv=choices.options, detected=choices.detected)
@@ -166,12 +170,12 @@ def spool(
     log.info("wrote %s to %d shards (%.1f MB) in %.1f s", rows, parts, megabytes, time.monotonic() - started)
 
     def over(ranks: Placement, labels: LabelMap | None, preprocess: Preparation) -> SparkShards:
-        return spool(df, spec, ranks, valid_df=valid_df, labels=labels, preprocess=preprocess, share=share)
+        return write_shards(df, spec, ranks, valid_df=valid_df, labels=labels, preprocess=preprocess, share=share)
 
     return SparkShards(kept, handles, info, folder, over)
 
 
-def packing_of(df: DataFrame, spec: DataSpec) -> Packing:
+def resolve_packing(df: DataFrame, spec: DataSpec) -> PackingSpec:
     """Resolve a spec against a DataFrame's schema, without running a job."""
     check_columns(spec.read_columns, df.columns)
     zone = str(df.sparkSession.conf.get("spark.sql.session.timeZone"))
@@ -192,7 +196,7 @@ def _to_arrow_field(field: StructField, zone: str) -> pa.Field:
 
 
 def _plan_write(
-    tables: Sequence[tuple[DataFrame, Packing, bool | None]],
+    tables: Sequence[tuple[DataFrame, PackingSpec, bool | None]],
     placement: Placement,
     folder: str,
     share: Share | None,
@@ -206,7 +210,7 @@ def _plan_write(
     shared = SimpleNamespace(value=packings) if share is None else share(packings)
     for i, (df, packing, valid) in enumerate(tables):
         names = packing.spec.read_columns
-        source, read = (scan and read_by_tasks(df, names)) or read_by_spark(df, names)
+        source, read = (scan and plan_direct_read(df, names)) or plan_spark_read(df, names)
         packed.append(source.mapInArrow(partial(_run_task, _pack_task, shared, i, (read, placement, valid)), BLOCKS))
     blocks = repartition_by_id(reduce(DataFrame.unionAll, packed), len(placement.parts), "part")
     return blocks.mapInArrow(partial(_run_task, partial(_write_task, folder), shared, 0, ()), HANDLES)
@@ -224,7 +228,7 @@ def _run_task(
 
 
 def _pack_task(
-    packing: Packing, read: TableReader, placement: Placement, valid: bool | None, batches: Iterator[pa.RecordBatch]
+    packing: PackingSpec, read: TableReader, placement: Placement, valid: bool | None, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     """Run the first stage: pack rows into blocks, each addressed to one shard."""
     context = TaskContext.get()
@@ -253,7 +257,7 @@ def _serialize_blocks(blocks: list[PackedRows]) -> pa.RecordBatch:
     )
 
 
-def _write_task(folder: str, packing: Packing, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _write_task(folder: str, packing: PackingSpec, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     """Run the second stage: write the blocks of one shard to disk and yield its handle."""
     context = TaskContext.get()
     assert context is not None
@@ -266,7 +270,7 @@ def _write_task(folder: str, packing: Packing, batches: Iterator[pa.RecordBatch]
                 writer.add(PackedRows(writer.part, valid.as_py(), block, note.as_py()))
         handle = writer.close()
     freeze_modules()
-    yield handle_row(handle)
+    yield encode_handle(handle)
 
 
 def scratch_folder(folder: str) -> str:
@@ -275,7 +279,7 @@ def scratch_folder(folder: str) -> str:
     return os.path.join(spark_dirs.split(",")[0] or tempfile.gettempdir(), folder)
 
 
-def _delete_shards(kept: KeptHandles, folder: str, handles: tuple[Handle, ...] = ()) -> None:
+def _delete_shards(kept: PersistedHandles, folder: str, handles: tuple[Handle, ...] = ()) -> None:
     """Delete the shard files on all executors. Failures are only logged, since Spark cleans up later anyway."""
     directories = {directory for handle in handles for directory in _list_directories(handle)}
     try:
@@ -288,7 +292,9 @@ def _delete_shards(kept: KeptHandles, folder: str, handles: tuple[Handle, ...] =
             kept.forget()
     except Exception as e:
         log.warning(
-            "could not delete the shard folders %s; they remain until their executors end: %s", folder, readable(e)
+            "could not delete the shard folders %s; they remain until their executors end: %s",
+            folder,
+            summarize_error(e),
         )
 
 

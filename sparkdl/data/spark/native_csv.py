@@ -12,10 +12,10 @@ from pyspark.sql import types as T
 from sparkdl.data.io.normalize import NUMBER
 from sparkdl.data.io.options import merge_options
 from sparkdl.data.io.text_table import TextReader
-from sparkdl.data.spark.columns import named_column
+from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import ConfigError
 
-__all__ = ["read_natively", "with_numbers"]
+__all__ = ["cast_numeric_strings", "read_natively"]
 
 INTEGER = r"^[+-]?\d{1,18}$"  # always fits in int64
 LONG_IDENTIFIER = r"^[+-]?\d{19,}$"  # would collide as floats
@@ -40,10 +40,10 @@ def read_natively(spark: SparkSession, paths: list[str], reader: TextReader, lis
     if reader.format != "csv" or not reader.options.infer_schema:
         return rows
     numeric = [name for name, role in reader.inference.roles.items() if role in ("any", "number")]
-    return with_numbers(rows, numeric, reader.inference.missing)
+    return cast_numeric_strings(rows, numeric, reader.inference.missing)
 
 
-def with_numbers(df: DataFrame, names: Collection[str], missing: Sequence[str]) -> DataFrame:
+def cast_numeric_strings(df: DataFrame, names: Collection[str], missing: Sequence[str]) -> DataFrame:
     """Cast the named string columns to numbers if they hold only numbers and `missing` markers.
 
     Spark's schema inference turns a numeric column into strings as soon as it contains one "NA".
@@ -56,13 +56,13 @@ def with_numbers(df: DataFrame, names: Collection[str], missing: Sequence[str]) 
         counts = {name: tuple(totals[3 * i : 3 * i + 3]) for i, name in enumerate(candidates)}
         candidates = [name for name, (numbers, words, _) in counts.items() if not words and (numbers or rows is not df)]
     for name in candidates:
-        value = F.trim(named_column(name))
+        value = F.trim(quote_column(name))
         df = df.withColumn(name, F.when(~value.isin([*missing]), value.cast("double" if counts[name][2] else "bigint")))
     return df
 
 
 def _count_values(name: str, missing: Sequence[str]) -> list[Column]:
     """Build aggregates that count the numbers, non-numbers and non-integers among a column's non-missing values."""
-    value = F.trim(named_column(name))
+    value = F.trim(quote_column(name))
     present, number = ~value.isin([*missing]), value.rlike(NUMBER) & ~value.rlike(LONG_IDENTIFIER)
     return [F.count(F.when(present & condition, 1)) for condition in (number, ~number, ~value.rlike(INTEGER))]

@@ -4,7 +4,7 @@ For wide data, Spark's conversion from columns to rows to Arrow dominates the in
 physical plan is a bare scan of local Parquet files, with no filter, computed column, cache, deletion vector or custom
 rule. Spark still lists and splits the files, so each partition has the same rows in the same order.
 
-The driver checks the file schemas first. If a task still cannot read a file, it raises `NotPlain`, and the job is
+The driver checks the file schemas first. If a task still cannot read a file, it raises `DirectReadError`, and the job is
 repeated with Spark's reader.
 """
 
@@ -22,15 +22,15 @@ import pyarrow.parquet as pq
 from pyspark.sql import DataFrame
 from pyspark.sql.types import BinaryType, BooleanType, NumericType, StringType, StructType
 
-from sparkdl.data.io.arrow import is_text, plain
+from sparkdl.data.io.arrow import is_text, logical_type
 from sparkdl.data.io.files import parquet_batches
-from sparkdl.data.spark.columns import TableReader, named_column
+from sparkdl.data.spark.columns import TableReader, quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS
 from sparkdl.data.spark.session import is_connect
 from sparkdl.errors import SparkdlError
 from sparkdl.versions import to_arrow_schema
 
-__all__ = ["NotPlain", "is_not_plain", "read_by_tasks"]
+__all__ = ["DirectReadError", "is_direct_read_error", "plan_direct_read"]
 
 PLANS = "org.apache.spark.sql.execution."
 PASS_THROUGH_NODES = {PLANS + name for name in ("WholeStageCodegenExec", "ColumnarToRowExec", "InputAdapter")}
@@ -44,21 +44,21 @@ BATCH_ROWS = 1 << 14
 Extent = tuple[str, int, int]  # path, start byte, stop byte
 
 
-class NotPlain(SparkdlError):
+class DirectReadError(SparkdlError):
     """A task cannot read a Parquet file directly, so Spark's reader must be used."""
 
 
-def is_not_plain(error: BaseException) -> bool:
-    """Return whether a Spark job failed with `NotPlain`. Spark passes on only the traceback text."""
-    return f"{NotPlain.__module__}.{NotPlain.__name__}" in str(error)
+def is_direct_read_error(error: BaseException) -> bool:
+    """Return whether a Spark job failed with `DirectReadError`. Spark passes on only the traceback text."""
+    return f"{DirectReadError.__module__}.{DirectReadError.__name__}" in str(error)
 
 
-def read_by_tasks(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, TableReader] | None:
+def plan_direct_read(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, TableReader] | None:
     """Return a DataFrame of partition IDs and a function that reads them, or None if Spark must read `df`."""
     if is_connect(df.sparkSession):  # the physical plan is not accessible
         return None
     try:
-        wanted = df.select(*(named_column(name) for name in df.columns if name in set(names)))
+        wanted = df.select(*(quote_column(name) for name in df.columns if name in set(names)))
         scan = _find_bare_scan(wanted)
         partitions = None if scan is None else _list_extents(scan)
     except SPARK_ERRORS:  # different Spark internals, a restricted session, or an invalid plan
@@ -108,7 +108,7 @@ def _has_schema(path: str, schema: pa.Schema) -> bool:
     """Return whether a Parquet file has all columns of `schema`, with the same types."""
     try:
         file_schema = pq.read_schema(path)
-        kinds = [plain(file_schema.field(name).type) for name in schema.names]
+        kinds = [logical_type(file_schema.field(name).type) for name in schema.names]
     except (OSError, KeyError, pa.ArrowException):
         return False
     return all(a == b or (is_text(a) and is_text(b)) for a, b in zip(kinds, schema.types, strict=True))
@@ -124,4 +124,4 @@ def _read(
                 for batch in parquet_batches(path, schema.names, part, BATCH_ROWS):
                     yield batch.select(schema.names).cast(schema)
             except (OSError, KeyError, pa.ArrowException) as e:
-                raise NotPlain(f"{path}: {e}") from e
+                raise DirectReadError(f"{path}: {e}") from e

@@ -8,9 +8,9 @@ import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from sparkdl.data.spark.columns import named_column
-from sparkdl.data.spark.errors import SPARK_ERRORS, spooling_error
-from sparkdl.data.spark.session import use_own_python
+from sparkdl.data.spark.columns import quote_column
+from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error
+from sparkdl.data.spark.session import use_driver_python
 from sparkdl.data.tabular.column_types import Kind, SparseVector
 from sparkdl.data.text.detection import MIN_SPARSE_SIZE, SAMPLE_ROWS, detect_kind
 
@@ -25,19 +25,19 @@ def detect_kinds(df: DataFrame, names: Sequence[str], missing: Sequence[str] = (
     fields = [field for field in df.schema if field.name in names and df.columns.count(field.name) == 1]
     strings = [field.name for field in fields if field.dataType.simpleString() == "string"]
     kinds: dict[str, Kind | None] = {}
-    use_own_python(df.sparkSession)
+    use_driver_python(df.sparkSession)
     try:
         if strings:
-            columns = (F.substring(named_column(name), 1, MAX_CHARS).alias(f"c{i}") for i, name in enumerate(strings))
+            columns = (F.substring(quote_column(name), 1, MAX_CHARS).alias(f"c{i}") for i, name in enumerate(strings))
             rows = df.select(*columns).take(SAMPLE_ROWS)
             for i, name in enumerate(strings):
                 kinds[name] = detect_kind(pa.chunked_array([[row[i] for row in rows]], pa.string()), missing)
         for field in fields:
             known_size = field.metadata.get("ml_attr", {}).get("num_attrs", MIN_SPARSE_SIZE)
             if field.dataType.simpleString() == "vector" and known_size >= MIN_SPARSE_SIZE:
-                rows = df.select(named_column(field.name).alias("vector")).dropna().take(VECTOR_ROWS)
+                rows = df.select(quote_column(field.name).alias("vector")).dropna().take(VECTOR_ROWS)
                 size = max((len(vector) for (vector,) in rows if hasattr(vector, "indices")), default=0)
                 kinds[field.name] = SparseVector(size) if size >= MIN_SPARSE_SIZE else None
     except SPARK_ERRORS as e:
-        raise spooling_error(e) from e
+        raise convert_ingest_error(e) from e
     return {name: kind for name, kind in kinds.items() if kind is not None}

@@ -24,7 +24,7 @@ __all__ = [
     "is_connect",
     "parallelism",
     "require_executors",
-    "use_own_python",
+    "use_driver_python",
     "worker_python",
 ]
 
@@ -93,7 +93,7 @@ def require_executors(context: SparkContext) -> Iterator[None]:
             context.removeJobTag(tag)
 
 
-def use_own_python(spark: SparkSession) -> None:
+def use_driver_python(spark: SparkSession) -> None:
     """Make the workers of a local Spark use this interpreter, unless the user has configured another.
 
     Spark defaults to `python3` on the PATH, which lacks the packages of a virtual environment that is not activated.

@@ -10,18 +10,25 @@ from pyspark.sql import DataFrame
 from pyspark.sql import types as T
 
 from sparkdl.data.info import DataInfo
-from sparkdl.data.spark.columns import named_column
+from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import Category, Kind
 from sparkdl.errors import DataError
 
-__all__ = ["MAX_ENTRIES", "attributes", "check_attributes", "classes_of", "record_attributes", "with_entries"]
+__all__ = [
+    "MAX_ENTRIES",
+    "check_attributes",
+    "expand_vector_columns",
+    "list_indexed_classes",
+    "read_vector_attributes",
+    "record_attributes",
+]
 
 MAX_ENTRIES = 512  # longest vector that is split into tabular features, each with its own embedding
 UNKNOWN_LABEL = "__unknown"  # appended by StringIndexer(handleInvalid="keep")
 
 
-def with_entries(df: DataFrame, spec: DataSpec) -> DataSpec:
+def expand_vector_columns(df: DataFrame, spec: DataSpec) -> DataSpec:
     """Return a spec that treats each entry of a vector or numeric array feature as a tabular column.
 
     Entries take their names from VectorAssembler, or are called `features[0]` and so on. StringIndexer outputs are
@@ -37,7 +44,7 @@ def with_entries(df: DataFrame, spec: DataSpec) -> DataSpec:
         if not 0 < size <= MAX_ENTRIES:
             features.append(name)
             continue
-        entry_attributes = attributes(df, name)
+        entry_attributes = read_vector_attributes(df, name)
         names = _name_entries(name, size, entry_attributes, taken)
         kinds |= {names[attribute["idx"]]: Category() for attribute, nominal in entry_attributes if nominal}
         taken |= {*names}
@@ -46,7 +53,7 @@ def with_entries(df: DataFrame, spec: DataSpec) -> DataSpec:
     return replace(spec, features=tuple(features), entries=entries, columns={**kinds, **spec.columns})
 
 
-def attributes(df: DataFrame, name: str) -> list[tuple[Mapping[str, Any], bool]]:
+def read_vector_attributes(df: DataFrame, name: str) -> list[tuple[Mapping[str, Any], bool]]:
     """Return (ML attribute, whether it is categorical) for the entries of a vector column."""
     groups = _get_ml_attr(df, name).get("attrs", {})
     return [(attribute, kind == "nominal") for kind, group in groups.items() for attribute in group]
@@ -79,13 +86,13 @@ def _count_entries(df: DataFrame, name: str) -> int:
         return 0
     ml_attr = _get_ml_attr(df, name)
     if "num_attrs" in ml_attr or "attrs" in ml_attr:
-        return int(ml_attr.get("num_attrs", 0)) or len(attributes(df, name))
-    column = named_column(name)
+        return int(ml_attr.get("num_attrs", 0)) or len(read_vector_attributes(df, name))
+    column = quote_column(name)
     row = df.select(column).where(column.isNotNull()).first()
     return 0 if row is None else len(row[0])
 
 
-def classes_of(df: DataFrame, label: str | None) -> tuple[float, ...] | None:
+def list_indexed_classes(df: DataFrame, label: str | None) -> tuple[float, ...] | None:
     """Return all indices of a StringIndexer label column, including unused ones, or None for other columns."""
     ml_attr = {} if label is None or label not in df.columns else _get_ml_attr(df, label)
     count = len(ml_attr.get("vals", ())) or int(ml_attr.get("num_vals", 0))

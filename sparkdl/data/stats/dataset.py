@@ -10,17 +10,17 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array, Shape
-from sparkdl.data.io.columns import numeric
-from sparkdl.data.schema import Packing
+from sparkdl.data.io.columns import to_numeric_array
+from sparkdl.data.schema import PackingSpec
 from sparkdl.data.shards.hashing import split_position
-from sparkdl.data.stats.invalid_rows import Finding, Findings, Found, Sizes, merge_found
+from sparkdl.data.stats.invalid_rows import Found, InvalidRows, RowProblem, Sizes, merge_problems
 from sparkdl.data.stats.moments import Moments
 from sparkdl.data.tabular.columns import record_type
-from sparkdl.data.tabular.records import Coded
+from sparkdl.data.tabular.records import EncodedCategories
 from sparkdl.data.tabular.stats import TableStats
 from sparkdl.limits import MAX_CLASSES
 
-__all__ = ["MAX_LABELS", "Stats", "TrainingRows", "complaint", "describe"]
+__all__ = ["MAX_LABELS", "Stats", "TrainingRows", "describe", "format_row_errors"]
 
 MAX_LABELS = MAX_CLASSES
 KEEPABLE = {"null", "null element", "NaN", "infinite"}
@@ -40,7 +40,7 @@ class TrainingRows(NamedTuple):
     y: pa.Array
     w: Array | None
     h: Array
-    categories: Mapping[str, Coded] | None = None
+    categories: Mapping[str, EncodedCategories] | None = None
 
 
 class Stats:
@@ -71,14 +71,14 @@ class Stats:
         self.target: Moments | None = None
         self.split_extent = (1.0, 0.0)
 
-    def add_findings(self, findings: Findings) -> None:
+    def add_invalid_rows(self, findings: InvalidRows) -> None:
         """Count the rows and problems of one batch."""
         self.rows += len(findings.bad)
         self.dropped += int(findings.bad.sum())
-        merge_found(self.found, findings.found)
+        merge_problems(self.found, findings.found)
         self._merge_sizes(findings.sizes)
 
-    def learn(self, packing: Packing, rows: TrainingRows, train: Array, times: int = 1) -> None:
+    def learn(self, packing: PackingSpec, rows: TrainingRows, train: Array, times: int = 1) -> None:
         """Add the rows selected by the mask `train` (N,), or remove them if `times` is -1.
 
         Validation rows contribute only their distinct labels.
@@ -101,14 +101,14 @@ class Stats:
             self._add_tabular(packing, TrainingRows(x[:, 0], y, w, h, categories), counted, times)
         if spec.standardize:
             weights = None if w is None else w[train]
-            train_features = numeric(packing.features, x[train])
+            train_features = to_numeric_array(packing.features, x[train])
             self.moments = self.moments or Moments(train_features.shape[1])
             self.moments.add(train_features, weights, times)
 
     def _extend_split(self, low: float, high: float) -> None:
         self.split_extent = min(self.split_extent[0], low), max(self.split_extent[1], high)
 
-    def _add_tabular(self, packing: Packing, rows: TrainingRows, counted: Array, times: int) -> None:
+    def _add_tabular(self, packing: PackingSpec, rows: TrainingRows, counted: Array, times: int) -> None:
         columns, (x, _, _, h, categories) = packing.features.table, rows
         if not counted.all():
             x, h = x[counted], h[counted]
@@ -128,7 +128,7 @@ class Stats:
         self.rows += other.rows
         self.dropped += other.dropped
         self.weighed += other.weighed
-        merge_found(self.found, other.found)
+        merge_problems(self.found, other.found)
         self._merge_sizes(other.sizes)
         self._extend_split(*other.split_extent)
         self.shapes |= other.shapes
@@ -169,8 +169,8 @@ class Stats:
         new = cls()
         new.rows, new.dropped, new.weighed = data["rows"], data["dropped"], data["weighed"]
         new._extend_split(*data["split_extent"])
-        new.found = {(column, reason): Finding(*rest) for column, reason, *rest in data["found"]}
-        new.sizes = {(column, tuple(shape)): Finding(*rest) for column, shape, *rest in data["sizes"]}
+        new.found = {(column, reason): RowProblem(*rest) for column, reason, *rest in data["found"]}
+        new.sizes = {(column, tuple(shape)): RowProblem(*rest) for column, shape, *rest in data["sizes"]}
         new.shapes = {(tuple(x), tuple(y)) for x, y in data["shapes"]}
         new.labels = None if data["labels"] is None else dict(data["labels"])
         new.moments = None if data["moments"] is None else Moments.from_json(data["moments"])
@@ -179,7 +179,7 @@ class Stats:
         return new
 
     def _merge_sizes(self, sizes: Sizes) -> None:
-        merge_found(self.sizes, sizes)
+        merge_problems(self.sizes, sizes)
         if len(self.sizes) > MAX_SIZES:
             self.sizes = dict(sorted(self.sizes.items(), key=lambda item: -item[1].rows)[:MAX_SIZES])
 
@@ -200,7 +200,7 @@ def _unpack_targets(y: pa.Array) -> Array:
     return np.frombuffer(y.buffers()[1].slice(y.offset * width, len(y) * width)).reshape(len(y), width // 8)
 
 
-def complaint(stats: Stats, packing: Packing) -> str | None:
+def format_row_errors(stats: Stats, packing: PackingSpec) -> str | None:
     """Build the error message for invalid rows that `handle_invalid` does not allow, or return None."""
     for column in dict.fromkeys(column for column, _ in stats.sizes):
         sizes = {shape: example for (name, shape), example in stats.sizes.items() if name == column}
@@ -221,7 +221,7 @@ def describe(found: Found, stats: Stats) -> str:
     return f"{summary} ({listed}{more}). First example: {example}."
 
 
-def _describe_shapes(column: str, sizes: dict[Shape, Finding]) -> str:
+def _describe_shapes(column: str, sizes: dict[Shape, RowProblem]) -> str:
     """Describe a column whose samples differ in shape, starting with the most common shape."""
     (usual, most), *odd = sorted(sizes.items(), key=lambda item: (-item[1].rows, item[0]))
     flat = len(usual) == 1
@@ -235,22 +235,22 @@ def _describe_shapes(column: str, sizes: dict[Shape, Finding]) -> str:
     return f"column {column!r}: {most.rows:,} samples have {size}, but {named}{more}."
 
 
-def _is_allowed(column: str, reason: str, packing: Packing) -> bool:
+def _is_allowed(column: str, reason: str, packing: PackingSpec) -> bool:
     policy, features = packing.spec.handle_invalid, packing.features
     if policy == "skip":
         return True
-    if reason == "null" and not features.declared:
+    if reason == "null" and not features.has_declared_shape:
         return False
     return policy == "keep" and features.keep and column in features.columns and reason in KEEPABLE
 
 
-def _advise_on_shapes(packing: Packing, column: str) -> str:
+def _advise_on_shapes(packing: PackingSpec, column: str) -> str:
     """Return advice for a column whose samples differ in shape."""
     if column not in packing.features.columns:
         return "Make the targets equal in length."
     if packing.features.kind != "image":
         return 'Make them equal in length, or set data.shape and drop the others with data.handle_invalid = "skip".'
-    if packing.features.declared:
+    if packing.features.has_declared_shape:
         return (
             'Resize images to data.shape with data.resize = "crop" or "stretch", or drop the others with '
             'data.handle_invalid = "skip".'
@@ -261,7 +261,7 @@ def _advise_on_shapes(packing: Packing, column: str) -> str:
     )
 
 
-def _advise_on_rows(bad: Found, rows: int, packing: Packing) -> str:
+def _advise_on_rows(bad: Found, rows: int, packing: PackingSpec) -> str:
     features = packing.features
     for (column, reason), finding in bad.items():
         if finding.rows == rows > 1 and reason != "wrong size":
@@ -274,6 +274,6 @@ def _advise_on_rows(bad: Found, rows: int, packing: Packing) -> str:
         return "Fix the data, or use model.tolerant() (--skip-invalid) to get null predictions for such rows."
     if packing.spec.handle_invalid != "keep":
         return 'Fix the data, or drop such rows with data.handle_invalid = "skip".'
-    if not features.declared and (features.name, "null") in bad:
+    if not features.has_declared_shape and (features.name, "null") in bad:
         return "Set data.shape, so that a null sample can be filled with NaN."
     return 'data.handle_invalid = "keep" allows only nulls, NaN and infinities among numeric features.'

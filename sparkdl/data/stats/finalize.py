@@ -11,19 +11,19 @@ import numpy as np
 
 from sparkdl._typing import Shape
 from sparkdl.data.info import DataInfo, TargetScale
-from sparkdl.data.labels import LabelMap, slips
+from sparkdl.data.labels import LabelMap, find_label_typos
 from sparkdl.data.preprocess import Preprocess
-from sparkdl.data.schema import Packing
+from sparkdl.data.schema import PackingSpec
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import Handle
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.stats.dataset import MAX_LABELS, Stats, complaint, describe
+from sparkdl.data.stats.dataset import MAX_LABELS, Stats, describe, format_row_errors
 from sparkdl.data.stats.grouped_split import check_grouped_split
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder
-from sparkdl.data.tabular.warnings import doubts
+from sparkdl.data.tabular.warnings import find_suspicious_columns
 from sparkdl.errors import DataError
 
-__all__ = ["conclude"]
+__all__ = ["build_data_info"]
 
 log = logging.getLogger(__name__)
 
@@ -33,9 +33,9 @@ SKEW_FACTOR = 1.5  # warn if a shard exceeds its expected size by this factor
 SKEW_SIGMAS = 6.0  # and by this many standard deviations
 
 
-def conclude(
+def build_data_info(
     handles: Sequence[Handle],
-    packing: Packing,
+    packing: PackingSpec,
     labels: LabelMap | None,
     preprocess: Preparation | None,
     placement: Placement | None = None,
@@ -71,7 +71,7 @@ def conclude(
         log.warning("none of the %s rows is a validation row", f"{sum(train):,}")
     if preprocess is None:  # skew matters little for the single pass of an evaluation
         placement = placement or Placement.of(len(handles))
-        _warn_of_skew([t + v for t, v in zip(train, valid, strict=True)], spec, placement.largest_share)
+        _warn_of_skew([t + v for t, v in zip(train, valid, strict=True)], spec, placement.largest_partition_fraction)
     if preprocess is None and spec.standardize:
         assert stats.moments is not None
         preprocess = Preprocess.fit(spec.dtype, spec.scale, stats.moments, shape)
@@ -106,7 +106,7 @@ def _fit_target_scale(spec: DataSpec, stats: Stats) -> TargetScale | None:
     return tuple(mean.tolist()), tuple(np.where(std > 0, std, 1.0).tolist())
 
 
-def _fit_encoder(packing: Packing, stats: Stats, known: Preparation | None) -> TableEncoder:
+def _fit_encoder(packing: PackingSpec, stats: Stats, known: Preparation | None) -> TableEncoder:
     """Fit a tabular encoder, or reuse or extend the `known` encoder of an existing model."""
     columns = packing.features.table
     if isinstance(known, TableEncoder) and not known.grows:
@@ -120,7 +120,7 @@ def _fit_encoder(packing: Packing, stats: Stats, known: Preparation | None) -> T
     encoder = TableEncoder.fit(columns, stats.table, known, spec=packing.spec)
     for line in encoder.describe():
         log.info("%s", line)
-    for message in doubts(columns, stats.table, (*packing.spec.columns, *packing.spec.text)):
+    for message in find_suspicious_columns(columns, stats.table, (*packing.spec.columns, *packing.spec.text)):
         log.warning("%s", message)
     return encoder
 
@@ -139,9 +139,9 @@ def _normalize_channels(spec: DataSpec, mean: tuple[float, ...], std: tuple[floa
     return Preprocess(spec.dtype, spec.scale, np.array(mean, np.float64), np.array(std, np.float64))
 
 
-def _check_rows(stats: Stats, packing: Packing) -> str:
+def _check_rows(stats: Stats, packing: PackingSpec) -> str:
     """Return a summary of the tolerated invalid rows. Raise DataError for other invalid rows, or if none is left."""
-    text = complaint(stats, packing)
+    text = format_row_errors(stats, packing)
     if text is not None:
         raise DataError(text)
     if not stats.rows:
@@ -162,10 +162,10 @@ def _fit_labels(stats: Stats, spec: DataSpec, labels: LabelMap | None) -> LabelM
         )
     if labels is None:
         _check_class_labels(spec, list(stats.labels))
-        for typo in slips(stats.labels):
+        for typo in find_label_typos(stats.labels):
             log.warning("column %r: %s", spec.label, typo)
         return LabelMap.fit(stats.labels)
-    return labels.taking(stats.labels)
+    return labels.extend(stats.labels)
 
 
 def _check_class_labels(spec: DataSpec, labels: Sequence[Any]) -> None:

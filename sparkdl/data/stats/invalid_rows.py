@@ -9,12 +9,12 @@ import numpy as np
 
 from sparkdl._typing import Array
 
-__all__ = ["Array", "Finding", "Findings", "Found", "Sizes", "merge_found"]
+__all__ = ["Array", "Found", "InvalidRows", "RowProblem", "Sizes", "merge_problems"]
 
 EXCERPT = 80  # characters of a value that a message shows
 
 
-class Finding(NamedTuple):
+class RowProblem(NamedTuple):
     """A problem that affects `rows` rows. Its first example, `text`, is in row `row` of partition `place`."""
 
     rows: int
@@ -23,12 +23,12 @@ class Finding(NamedTuple):
     text: str
 
 
-Found = dict[tuple[str, str], Finding]  # (column, reason) -> Finding
-Sizes = dict[tuple[str, tuple[int, ...]], Finding]  # (column, shape) -> rows of that shape
+Found = dict[tuple[str, str], RowProblem]  # (column, reason) -> Finding
+Sizes = dict[tuple[str, tuple[int, ...]], RowProblem]  # (column, shape) -> rows of that shape
 Key = TypeVar("Key")
 
 
-class Findings:
+class InvalidRows:
     """Collects the invalid rows of a batch that begins at row `start` of partition `place`.
 
     Attributes:
@@ -52,8 +52,8 @@ class Findings:
         text = text.item() if isinstance(text, np.generic) else text
         excerpt = text if isinstance(text, str) else repr(text)
         excerpt = excerpt if len(excerpt) <= EXCERPT else excerpt[: EXCERPT - 3] + "..."
-        finding = Finding(len(rows), self._partition, self._start + int(rows[0]), excerpt)
-        merge_found(self.found, {(column, reason): finding})
+        finding = RowProblem(len(rows), self._partition, self._start + int(rows[0]), excerpt)
+        merge_problems(self.found, {(column, reason): finding})
 
     def measure(self, column: str, lengths: Array, rows: Array) -> None:
         """Count the sample `lengths` of the given rows (sorted indices)."""
@@ -62,10 +62,10 @@ class Findings:
 
     def add_size(self, column: str, shape: tuple[int, ...], row: int, count: int = 1) -> None:
         """Record that `count` samples have this shape, the first of them in `row`."""
-        merge_found(self.sizes, {(column, shape): Finding(count, self._partition, self._start + row, "")})
+        merge_problems(self.sizes, {(column, shape): RowProblem(count, self._partition, self._start + row, "")})
 
 
-def merge_found(into: dict[Key, Finding], other: Mapping[Key, Finding]) -> None:
+def merge_problems(into: dict[Key, RowProblem], other: Mapping[Key, RowProblem]) -> None:
     """Add the problem counts of `other` to `into`, in place, keeping the earliest examples."""
     for key, new in other.items():
         old = into.get(key)

@@ -41,7 +41,7 @@ class ExactSum:
         for k, digit in other.digits.items():
             self._add_digit(k, digit)
 
-    def add_whole(self, v: Array) -> None:
+    def add_integers(self, v: Array) -> None:
         """Add one row of integers, int64 of shape (D,)."""
         self._add_digit(0, v)
 
@@ -88,7 +88,7 @@ class Moments:
             v[~finite] = 0.0
             square = _square(v)
             if w is None:
-                self.weight.add_whole(_column_sums(finite))
+                self.weight.add_integers(_column_sums(finite))
                 self._add([v], square)
             else:
                 share = np.where(finite, w[start : start + rows, None], 0.0)

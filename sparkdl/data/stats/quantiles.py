@@ -13,7 +13,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 
-__all__ = ["Sample", "knots_of", "ranks_at"]
+__all__ = ["Sample", "compute_bin_edges", "compute_edge_ranks"]
 
 MIN_ROWS, MAX_ROWS, TARGET_BYTES = 10_000, 100_000, 16 << 20  # bounds on the sample size
 
@@ -85,7 +85,7 @@ class Sample:
         return new
 
 
-def knots_of(x: Array, bins: int) -> Array:
+def compute_bin_edges(x: Array, bins: int) -> Array:
     """Compute the ascending edges of at most `bins` quantile bins for x (N,).
 
     If there are few distinct values, each is an edge. A frequent value counts as at most one bin, so that other values
@@ -104,7 +104,7 @@ def knots_of(x: Array, bins: int) -> Array:
     return np.unique(values[np.searchsorted(middles, wanted).clip(max=len(values) - 1)])
 
 
-def ranks_at(knots: Array, x: Array) -> Array:
+def compute_edge_ranks(knots: Array, x: Array) -> Array:
     """Compute the rank of each bin edge among x (N,), scaled so that the ranks of x have mean 0 and variance 1.
 
     Ties get their average rank.

@@ -11,7 +11,7 @@ import pyarrow as pa
 from typing_extensions import Self
 
 from sparkdl import limits
-from sparkdl.data.io.arrow import is_list, is_number, is_text, is_vector, is_whole
+from sparkdl.data.io.arrow import fits_int64, is_list, is_number, is_text, is_vector
 from sparkdl.data.io.zones import normalize_zone
 from sparkdl.errors import ConfigError, DataError, InvalidValueError
 from sparkdl.fields import COUNT, NATURAL, check_fields
@@ -32,7 +32,7 @@ __all__ = [
     "SparseVector",
     "Text",
     "Time",
-    "alike",
+    "has_same_encoding",
     "infer",
     "kind_from_json",
     "kind_of_column",
@@ -294,7 +294,7 @@ def kind_of_column(name: str, given: Any) -> Kind:
         raise ConfigError(f"data.columns, {name!r}: {e}") from e
 
 
-def alike(a: Kind, b: Kind) -> bool:
+def has_same_encoding(a: Kind, b: Kind) -> bool:
     """Return whether two column kinds encode values identically.
 
     Vocabulary bounds are ignored, because they only matter during fitting. An empty time zone in `a` matches any.
@@ -322,7 +322,7 @@ def infer(name: str, kind: pa.DataType) -> Kind:
             raise DataError(
                 f"column {name!r} holds lists of lists ({kind}), which tabular models do not support. Flatten them."
             )
-        suggested = "sequence" if is_number(element) and not is_whole(element) else "categories"
+        suggested = "sequence" if is_number(element) and not fits_int64(element) else "categories"
         raise DataError(
             f"column {name!r} holds lists ({kind}), so data.columns must give its kind and maximum length, for "
             f'example kind="{suggested}" and length=50. Longer lists are truncated.'

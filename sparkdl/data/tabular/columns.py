@@ -9,12 +9,12 @@ from typing import Literal
 import numpy as np
 import pyarrow as pa
 
-from sparkdl.data.io.arrow import is_bytes, is_image, is_list, is_number, is_text, is_vector, is_whole, plain
+from sparkdl.data.io.arrow import fits_int64, is_bytes, is_image, is_list, is_number, is_text, is_vector, logical_type
 from sparkdl.data.tabular.column_types import Categories, Category, Image, Kind, Number, SparseVector, Text, Time, infer
 from sparkdl.data.tabular.column_types import Sequence as Steps
 from sparkdl.errors import DataError
 
-__all__ = ["ColumnSource", "TableColumn", "check_sources", "column_of", "record_type"]
+__all__ = ["ColumnSource", "TableColumn", "check_sources", "record_type", "resolve_column"]
 
 ColumnSource = Literal["text", "whole", "number", "time", "date", "image", "nothing"]
 
@@ -50,9 +50,9 @@ class TableColumn:
         return f"({kind.length},){element}" if isinstance(kind, Categories | Steps) else element
 
 
-def column_of(name: str, kind: pa.DataType, declared: Kind | None, numbers: Number | None) -> TableColumn:
+def resolve_column(name: str, kind: pa.DataType, declared: Kind | None, numbers: Number | None) -> TableColumn:
     """Resolve a column from its declared kind, or else from its Arrow type. Raises DataError if they conflict."""
-    kind = plain(kind)
+    kind = logical_type(kind)
     chosen = declared or infer(name, kind)
     if declared is None and numbers is not None and isinstance(chosen, Number):
         chosen = numbers
@@ -138,13 +138,13 @@ def _find_source(name: str, element: pa.DataType, kind: Kind) -> ColumnSource:
     if not isinstance(kind, Category):
         return "number"
     # Types that can exceed int64 are compared by their decimal digits.
-    return "whole" if is_whole(element) or pa.types.is_floating(element) else "text"
+    return "whole" if fits_int64(element) or pa.types.is_floating(element) else "text"
 
 
 def _find_variable_source(name: str, dtype: pa.DataType, kind: Text | Image | SparseVector) -> ColumnSource:
     if pa.types.is_null(dtype) or pa.types.is_floating(dtype):  # pandas gives an empty column the type float64
         return "nothing"
-    if isinstance(kind, Text) and (is_text(dtype) or is_whole(dtype)):
+    if isinstance(kind, Text) and (is_text(dtype) or fits_int64(dtype)):
         return "text"
     if isinstance(kind, Image) and (is_bytes(dtype) or is_image(dtype)):
         return "image"

@@ -11,16 +11,16 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.data.preprocess import Preprocess
-from sparkdl.data.schema import Packing
+from sparkdl.data.schema import PackingSpec
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.column_types import Category, Kind, Number, alike
+from sparkdl.data.tabular.column_types import Category, Kind, Number, has_same_encoding
 from sparkdl.data.tabular.column_types import Sequence as Steps
 from sparkdl.data.tabular.columns import TableColumn, check_sources, record_type
 from sparkdl.data.tabular.features import (
     CategoryFeature,
     Feature,
     NumberFeature,
-    StepsFeature,
+    SequenceFeature,
     TimeFeature,
     feature_to_json,
 )
@@ -86,7 +86,7 @@ class TableEncoder:
                 features.append(NumberFeature.fit(column, mean[number], std[number], stats.sample.x[:, number]))
             elif isinstance(column.kind, Steps):
                 (m,), (s,) = stats.steps[column.name].mean_std()
-                features.append(StepsFeature(column, float(m), float(s) or 1.0))
+                features.append(SequenceFeature(column, float(m), float(s) or 1.0))
             else:
                 legacy = spec is not None and spec.defaults_version == 1
                 features.append(TimeFeature.fit(column, stats.times[column.name].x[:, 0], legacy))
@@ -116,7 +116,7 @@ class TableEncoder:
         x = x.view(self._record_dtype)
         return np.concatenate([f.encode(x[f"f{i}"]) for i, f in enumerate(self.features)], axis=1)
 
-    def continued(self, spec: DataSpec) -> dict[str, Kind]:
+    def resolve_fine_tuning_kinds(self, spec: DataSpec) -> dict[str, Kind]:
         """Return the column kinds for fine-tuning.
 
         Args:
@@ -132,7 +132,7 @@ class TableEncoder:
             )
         for name, kind in spec.columns.items():
             old = self.kinds[name]
-            if not alike(kind, old):
+            if not has_same_encoding(kind, old):
                 raise ConfigError(
                     f"data.columns declares {name!r} as {kind}, but the initial model uses {old}. Fine-tuning cannot "
                     "change a column's encoding, so remove it from data.columns."
@@ -186,7 +186,7 @@ def _check_size(features: Sequence[Feature]) -> None:
 Preparation = Preprocess | TableEncoder  # converts stored rows to network inputs
 
 
-def match_model(packing: Packing, preprocess: Preparation | None) -> Packing:
+def match_model(packing: PackingSpec, preprocess: Preparation | None) -> PackingSpec:
     """Adjust a packing to read tabular columns as the types seen in training, or raise DataError."""
     if not isinstance(preprocess, TableEncoder) or not packing.features.table:
         return packing

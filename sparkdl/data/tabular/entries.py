@@ -5,16 +5,16 @@ from __future__ import annotations
 import numpy as np
 import pyarrow as pa
 
-from sparkdl.data.io.arrow import is_vector, plain
+from sparkdl.data.io.arrow import is_vector, logical_type
 from sparkdl.data.io.columns import matrix
 from sparkdl.data.schema import Field
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.stats.invalid_rows import Findings
+from sparkdl.data.stats.invalid_rows import InvalidRows
 
-__all__ = ["as_columns"]
+__all__ = ["expand_vectors"]
 
 
-def as_columns(batch: pa.RecordBatch, spec: DataSpec, found: Findings) -> pa.RecordBatch:
+def expand_vectors(batch: pa.RecordBatch, spec: DataSpec, found: InvalidRows) -> pa.RecordBatch:
     """Expand the vector columns in `spec.entries` into numeric columns.
 
     A null vector gives missing values. Vectors of the wrong length are added to `found`.
@@ -23,9 +23,9 @@ def as_columns(batch: pa.RecordBatch, spec: DataSpec, found: Findings) -> pa.Rec
         return batch
     columns: dict[str, pa.Array] = {}
     for name, entries in spec.entries.items():
-        kind = plain(batch.schema.field(name).type)
+        kind = logical_type(batch.schema.field(name).type)
         field = Field((name,), "vector" if is_vector(kind) else "list", "float64", (len(entries),), keep=True)
-        problems = Findings(batch.num_rows)
+        problems = InvalidRows(batch.num_rows)
         x, _ = matrix(field, batch, problems)
         for (_, reason), problem in problems.found.items():
             if reason not in ("null", "null element", "NaN", "infinite"):  # these are handled per column later

@@ -10,7 +10,7 @@ from typing import Any, cast, get_args
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.data.stats.quantiles import knots_of, ranks_at
+from sparkdl.data.stats.quantiles import compute_bin_edges, compute_edge_ranks
 from sparkdl.data.tabular.column_types import Categories, Category, Number, Time, kind_from_json, kind_to_json
 from sparkdl.data.tabular.column_types import Sequence as Steps
 from sparkdl.data.tabular.columns import ColumnSource, TableColumn
@@ -23,7 +23,7 @@ __all__ = [
     "CategoryFeature",
     "Feature",
     "NumberFeature",
-    "StepsFeature",
+    "SequenceFeature",
     "TimeFeature",
     "feature_from_json",
     "feature_to_json",
@@ -92,8 +92,8 @@ class NumberFeature(Feature):
         if kind.adaptive and len(np.unique(x)) > min(bins + 1, len(x) / MIN_ROWS_PER_VALUE):
             bins = min(bins, COARSE_BINS)
         ends = (float(x.min()), float(x.max())) if len(x) else (0.0, 0.0)
-        knots = knots_of(x, bins)
-        ranks = ranks_at(knots, x) if kind.scale == "quantile" else np.empty(0)
+        knots = compute_bin_edges(x, bins)
+        ranks = compute_edge_ranks(knots, x) if kind.scale == "quantile" else np.empty(0)
         return cls(column, mean, std if std > 0 else 1.0, fill, *ends, knots, ranks)
 
     @property
@@ -170,7 +170,7 @@ class CategoryFeature(Feature):
 
 
 @dataclass(frozen=True, eq=False)
-class StepsFeature(Feature):
+class SequenceFeature(Feature):
     """Encodes each step of a sequence as [standardized value, 1], or [0, 0] if it is missing."""
 
     mean: float
@@ -208,7 +208,7 @@ class TimeFeature(Feature):
         kind = cast(Time, column.kind)
         trend = kind.parts in DEFAULT_PARTS and not legacy if kind.trend is None else kind.trend
         varies = len(times) > 0 and times.min() < times.max()
-        return cls(column, knots=tuple(knots_of(times, COARSE_BINS).tolist()) if trend and varies else ())
+        return cls(column, knots=tuple(compute_bin_edges(times, COARSE_BINS).tolist()) if trend and varies else ())
 
     @property
     def ranks(self) -> Array:
@@ -283,5 +283,5 @@ def feature_from_json(data: Mapping[str, Any]) -> Feature:
         vocabulary = state["vocabulary"]
         return CategoryFeature(column, None if vocabulary is None else Vocabulary.from_json(vocabulary))
     if isinstance(kind, Steps):
-        return StepsFeature(column, **state)
+        return SequenceFeature(column, **state)
     return TimeFeature(column, knots=tuple(map(float, state.get("knots", ()))))

@@ -14,7 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
-from sparkdl.data.io.arrow import is_text, is_whole
+from sparkdl.data.io.arrow import fits_int64, is_text
 from sparkdl.data.io.columns import drop_oversized, read_floats, report_unparsed
 from sparkdl.data.io.normalize import (
     NUMBER,
@@ -26,14 +26,14 @@ from sparkdl.data.io.normalize import (
     trim_and_mask,
 )
 from sparkdl.data.io.zones import to_wall_clock
-from sparkdl.data.stats.invalid_rows import Findings
+from sparkdl.data.stats.invalid_rows import InvalidRows
 from sparkdl.data.tabular.column_types import Categories, Category, Number, Time
 from sparkdl.data.tabular.column_types import Sequence as Steps
 from sparkdl.data.tabular.columns import TableColumn, record_type
-from sparkdl.data.tabular.vocabulary import codes_of
+from sparkdl.data.tabular.vocabulary import hash_categories
 from sparkdl.limits import MAX_CATEGORY_BYTES
 
-__all__ = ["NO_TIME", "NUMBER", "WITH_COMMA", "Coded", "records"]
+__all__ = ["NO_TIME", "NUMBER", "WITH_COMMA", "EncodedCategories", "pack_records"]
 
 NO_TIME = np.iinfo(np.int64).min  # a missing time
 MAX_EXACT_INTEGER = 2.0**53  # in float64
@@ -41,7 +41,7 @@ MAX_EXACT_INTEGER = 2.0**53  # in float64
 T = TypeVar("T")
 
 
-class Coded(NamedTuple):
+class EncodedCategories(NamedTuple):
     """A dictionary-encoded categorical column, so that each value is cleaned and hashed only once per batch.
 
     Attributes:
@@ -52,16 +52,16 @@ class Coded(NamedTuple):
     values: pa.Array
     which: Array
 
-    def rows(self, kept: Array) -> Coded:
+    def rows(self, kept: Array) -> EncodedCategories:
         """Select rows by a boolean mask or by indices."""
-        return Coded(self.values, self.which[kept])
+        return EncodedCategories(self.values, self.which[kept])
 
 
-def records(
-    columns: Sequence[TableColumn], batch: pa.RecordBatch, missing: Sequence[str], found: Findings
-) -> tuple[Array, dict[str, Coded]]:
+def pack_records(
+    columns: Sequence[TableColumn], batch: pa.RecordBatch, missing: Sequence[str], found: InvalidRows
+) -> tuple[Array, dict[str, EncodedCategories]]:
     """Pack a batch into records (N,), and also return its categorical columns. Invalid rows are added to `found`."""
-    x, categories = np.zeros(batch.num_rows, record_type(columns)), dict[str, Coded]()
+    x, categories = np.zeros(batch.num_rows, record_type(columns)), dict[str, EncodedCategories]()
     for i, column in enumerate(columns):
         values, target = normalize_layout(batch.column(column.name)), x[f"f{i}"]
         if column.source == "nothing":
@@ -71,7 +71,7 @@ def records(
         if isinstance(column.kind, Category):
             read = _read_category_lists if isinstance(column.kind, Categories) else _read_categories
             categories[column.name] = coded = read(column, values, missing, found)
-            target[...] = np.append(codes_of(coded.values), np.uint64(0)).take(coded.which)
+            target[...] = np.append(hash_categories(coded.values), np.uint64(0)).take(coded.which)
         elif isinstance(column.kind, Steps):
             target[...] = _read_sequences(column, values, missing, found)
         elif isinstance(column.kind, Time):
@@ -81,7 +81,7 @@ def records(
     return x, categories
 
 
-def _require_missing(column: TableColumn, values: pa.Array, problems: Findings) -> pa.Array:
+def _require_missing(column: TableColumn, values: pa.Array, problems: InvalidRows) -> pa.Array:
     """Return nulls for a column of an unsuitable type, such as pandas' all-NaN floats. Report any actual values."""
     nothing = pa.nulls(len(values))
     if pa.types.is_floating(values.type):
@@ -91,7 +91,7 @@ def _require_missing(column: TableColumn, values: pa.Array, problems: Findings) 
     return nothing
 
 
-def _read_numbers(column: TableColumn, values: pa.Array, missing: Sequence[str], problems: Findings) -> Array:
+def _read_numbers(column: TableColumn, values: pa.Array, missing: Sequence[str], problems: InvalidRows) -> Array:
     """Convert a column to float64 (N,), with NaN for missing values."""
     if is_text(values.type):
         decimal = column.kind.decimal if isinstance(column.kind, Number) else "."
@@ -104,7 +104,9 @@ def _read_numbers(column: TableColumn, values: pa.Array, missing: Sequence[str],
     return x
 
 
-def _read_categories(column: TableColumn, values: pa.Array, missing: Sequence[str], problems: Findings) -> Coded:
+def _read_categories(
+    column: TableColumn, values: pa.Array, missing: Sequence[str], problems: InvalidRows
+) -> EncodedCategories:
     """Dictionary-encode a column as normalized strings or as integers, depending on `column.source`."""
     text = column.source == "text"
     if not text or pa.types.is_floating(values.type):
@@ -117,12 +119,12 @@ def _read_categories(column: TableColumn, values: pa.Array, missing: Sequence[st
     if text and (distinct := normalize_text(trim_and_mask(distinct, missing))).null_count:
         present = distinct.is_valid().to_numpy(zero_copy_only=False)
         index = np.append(np.where(present, np.cumsum(present) - 1, -1), -1)[index]
-    return Coded(distinct.drop_null(), index)
+    return EncodedCategories(distinct.drop_null(), index)
 
 
-def _read_integers(column: TableColumn, values: pa.Array, missing: Sequence[str], problems: Findings) -> pa.Array:
+def _read_integers(column: TableColumn, values: pa.Array, missing: Sequence[str], problems: InvalidRows) -> pa.Array:
     """Convert a column of any numeric or string type to int64, exactly."""
-    if is_whole(values.type):
+    if fits_int64(values.type):
         return values.cast(pa.int64())
     if not pa.types.is_floating(values.type):
         texts = trim_and_mask(values, missing)
@@ -135,7 +137,7 @@ def _read_integers(column: TableColumn, values: pa.Array, missing: Sequence[str]
     return report_unparsed(column.name, reason, integral, exact, problems).cast(pa.int64())
 
 
-def _read_times(column: TableColumn, values: pa.Array, missing: Sequence[str], problems: Findings) -> Array:
+def _read_times(column: TableColumn, values: pa.Array, missing: Sequence[str], problems: InvalidRows) -> Array:
     """Convert a column to local microseconds since 1970, with NO_TIME for missing values."""
     zone = cast(Time, column.kind).zone
     if is_text(values.type):
@@ -147,17 +149,19 @@ def _read_times(column: TableColumn, values: pa.Array, missing: Sequence[str], p
     return np.asarray(values.to_numpy(zero_copy_only=False))
 
 
-def _read_category_lists(column: TableColumn, lists: pa.Array, missing: Sequence[str], problems: Findings) -> Coded:
+def _read_category_lists(
+    column: TableColumn, lists: pa.Array, missing: Sequence[str], problems: InvalidRows
+) -> EncodedCategories:
     """Keep the first `length` categories of each list, padding on the right."""
     flat, row, position, _ = _flatten(lists)
     coded = _read_elements(_read_categories, column, flat, row, missing, problems)
     length = cast(Categories, column.kind).length
     index, kept = np.full((len(lists), length), -1), position < length
     index[row[kept], position[kept]] = coded.which[kept]
-    return Coded(coded.values, index)
+    return EncodedCategories(coded.values, index)
 
 
-def _read_sequences(column: TableColumn, lists: pa.Array, missing: Sequence[str], problems: Findings) -> Array:
+def _read_sequences(column: TableColumn, lists: pa.Array, missing: Sequence[str], problems: InvalidRows) -> Array:
     """Keep the last `length` numbers of each list, padding on the left with NaN."""
     flat, row, position, lengths = _flatten(lists)
     numbers = _read_elements(_read_numbers, column, flat, row, missing, problems)
@@ -177,15 +181,15 @@ def _flatten(lists: pa.Array) -> tuple[pa.Array, Array, Array, Array]:
 
 
 def _read_elements(
-    read: Callable[[TableColumn, pa.Array, Sequence[str], Findings], T],
+    read: Callable[[TableColumn, pa.Array, Sequence[str], InvalidRows], T],
     column: TableColumn,
     flat: pa.Array,
     row: Array,
     missing: Sequence[str],
-    problems: Findings,
+    problems: InvalidRows,
 ) -> T:
     """Apply `read` to flattened list elements, and report each invalid element against its row."""
-    element_problems = Findings(len(flat))
+    element_problems = InvalidRows(len(flat))
     elements = read(column, flat, missing, element_problems)
     for (name, reason), problem in element_problems.found.items():
         problems.add(name, reason, np.unique(row[element_problems.bad]), problem.text)

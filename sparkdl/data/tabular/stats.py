@@ -15,7 +15,7 @@ from sparkdl.data.stats.quantiles import Sample
 from sparkdl.data.tabular.column_types import Category, Number, PretrainedKind, Time
 from sparkdl.data.tabular.column_types import Sequence as Steps
 from sparkdl.data.tabular.columns import TableColumn
-from sparkdl.data.tabular.records import NO_TIME, Coded
+from sparkdl.data.tabular.records import NO_TIME, EncodedCategories
 from sparkdl.data.tabular.vocabulary import Counts
 from sparkdl.data.text.values import SIZE, TRUNCATED, split_payloads
 
@@ -56,7 +56,7 @@ class TableStats:
         self,
         columns: Sequence[TableColumn],
         x: Array,
-        categories: Mapping[str, Coded] | None,
+        categories: Mapping[str, EncodedCategories] | None,
         h: Array,
         times: int = 1,
     ) -> None:
@@ -147,8 +147,8 @@ class TableStats:
         return new
 
 
-def _encode_codes(stored: Array) -> Coded:
+def _encode_codes(stored: Array) -> EncodedCategories:
     """Dictionary-encode stored category codes, using the codes (as int64) in place of the original values."""
     codes, which = np.unique(stored, return_inverse=True)
     has_missing = int(len(codes) > 0 and codes[0] == 0)
-    return Coded(pa.array(codes[has_missing:].view(np.int64)), which.reshape(stored.shape) - has_missing)
+    return EncodedCategories(pa.array(codes[has_missing:].view(np.int64)), which.reshape(stored.shape) - has_missing)

@@ -21,7 +21,7 @@ from sparkdl.data.io.normalize import NUMBER, normalize_text
 from sparkdl.data.shards.hashing import GOLDEN, hash_rows, mix64
 from sparkdl.errors import InvalidTypeError
 
-__all__ = ["FIRST", "MAX_VALUES", "MISSING", "UNSEEN", "Counts", "Vocabulary", "codes_of"]
+__all__ = ["FIRST", "MAX_VALUES", "MISSING", "UNSEEN", "Counts", "Vocabulary", "hash_categories"]
 
 MISSING, UNSEEN, FIRST = 0, 1, 2  # indices of a missing value, an unseen value and the first known value
 MAX_VALUES = 1 << 20  # distinct values that are counted exactly
@@ -30,7 +30,7 @@ FEW_TEXTS = 64  # below this many, Python integers hash long texts faster than N
 SCHEMA = ["value", "count"]
 
 
-def codes_of(values: pa.Array) -> Array:
+def hash_categories(values: pa.Array) -> Array:
     """Hash non-null int64 or string values to nonzero uint64 codes (N,)."""
     text = pa.types.is_string(values.type)  # for numbers, avoid to_numpy(): it imports pandas, which is slow
     codes = _hash_strings(values) if text else mix64(np.from_dlpack(values).astype(np.int64).view(np.uint64) ^ GOLDEN)
@@ -109,7 +109,7 @@ class Counts:
         if by_code is not None:
             by_code._compact()
             (more,) = by_code._tables
-            codes = pa.array(codes_of(totals["value"].combine_chunks()).view(np.int64))
+            codes = pa.array(hash_categories(totals["value"].combine_chunks()).view(np.int64))
             rows = more["count"].take(pc.index_in(codes, more["value"])).fill_null(0)
             totals = totals.set_column(1, "count", pc.add(totals["count"], rows))
         return _sort_by_count(totals.filter(pc.greater(totals["count"], 0)))
@@ -182,7 +182,7 @@ class Vocabulary:
         return FIRST + len(self.values)
 
     def encode(self, codes: Array) -> Array:
-        """Map hash codes from `codes_of` (0 for missing) to int64 indices of the same shape."""
+        """Map hash codes from `hash_categories` (0 for missing) to int64 indices of the same shape."""
         order, known = self._sorted_codes
         if not len(known):
             return np.where(codes == 0, MISSING, UNSEEN)
@@ -208,6 +208,6 @@ class Vocabulary:
     @cached_property
     def _sorted_codes(self) -> tuple[Array, Array]:
         # Older models stored their categories without Unicode normalization.
-        codes = codes_of(normalize_text(self.values) if pa.types.is_string(self.values.type) else self.values)
+        codes = hash_categories(normalize_text(self.values) if pa.types.is_string(self.values.type) else self.values)
         order = np.argsort(codes, kind="stable")
         return order, codes[order]

@@ -13,7 +13,7 @@ from sparkdl.data.tabular.column_types import Categories, Number
 from sparkdl.data.tabular.columns import TableColumn
 from sparkdl.data.tabular.stats import TableStats
 
-__all__ = ["doubts"]
+__all__ = ["find_suspicious_columns"]
 
 DATE = r"^(\d{4}[-/.]\d\d?[-/.]\d\d?|\d\d?[-/.]\d\d?[-/.]\d{4})([T ]|$)"
 FORMATTED_NUMBER = r"^[-+(]?\p{Sc}? ?-?\d[\d., ]*(\p{Sc}|%| \pL{1,3})?\)?$"
@@ -23,7 +23,9 @@ MAX_MARKERS = 3  # with more distinct non-numbers, a column probably holds codes
 MIN_ID_ROWS = 100  # in fewer rows, all values may differ by chance
 
 
-def doubts(columns: Sequence[TableColumn], stats: TableStats, declared: Collection[str]) -> Iterator[str]:
+def find_suspicious_columns(
+    columns: Sequence[TableColumn], stats: TableStats, declared: Collection[str]
+) -> Iterator[str]:
     """Yield a warning for each suspicious column. The kinds of the `declared` columns are not questioned."""
     numeric = (column.name for column in columns if isinstance(column.kind, Number))
     samples = dict(zip(numeric, stats.sample.x.T, strict=True))

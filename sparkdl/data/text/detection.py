@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl.data.io.arrow import is_text, is_vector, plain
+from sparkdl.data.io.arrow import is_text, is_vector, logical_type
 from sparkdl.data.io.normalize import normalize_layout, trim_and_mask
 from sparkdl.data.tabular.column_types import Kind, SparseVector, Text
 
@@ -28,7 +28,7 @@ UNSPACED_WORD = re.compile("[\u3040-\u30ff\u3400-\u9fff]{2}|[\u0e00-\u109f\u1780
 
 def is_detectable(dtype: pa.DataType) -> bool:
     """Return whether the kind of a column of this type depends on its values."""
-    return is_text(plain(dtype)) or is_vector(plain(dtype))
+    return is_text(logical_type(dtype)) or is_vector(logical_type(dtype))
 
 
 def detect_kind(sample: pa.ChunkedArray, missing: Sequence[str] = ("",)) -> Kind | None:

@@ -16,9 +16,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
-from sparkdl.data.io.columns import nulls, numbers
+from sparkdl.data.io.columns import null_mask, to_numpy_vector
 from sparkdl.data.io.normalize import normalize_layout, trim_and_mask
-from sparkdl.data.stats.invalid_rows import Findings
+from sparkdl.data.stats.invalid_rows import InvalidRows
 from sparkdl.data.tabular.column_types import Image, SparseVector, Text
 from sparkdl.data.tabular.columns import TableColumn
 from sparkdl.data.text.ngrams import split_words
@@ -48,7 +48,7 @@ def max_batch_rows(columns: Sequence[TableColumn]) -> int | None:
 
 
 def pack_payloads(
-    columns: Sequence[TableColumn], batch: pa.RecordBatch, missing: Sequence[str], problems: Findings, records: Array
+    columns: Sequence[TableColumn], batch: pa.RecordBatch, missing: Sequence[str], problems: InvalidRows, records: Array
 ) -> Array | None:
     """Write the headers into `records` (N,), and return each row's concatenated payloads as an object array (N,).
 
@@ -78,7 +78,7 @@ def split_payloads(columns: Sequence[TableColumn], records: Array, payloads: Arr
     return by_column
 
 
-def _read_column(column: TableColumn, values: pa.Array, missing: Sequence[str], problems: Findings) -> _Values:
+def _read_column(column: TableColumn, values: pa.Array, missing: Sequence[str], problems: InvalidRows) -> _Values:
     kind = column.kind
     if column.source == "nothing" or not len(values):
         return _Values([b""] * len(values), [b""] * len(values))
@@ -91,7 +91,7 @@ def _read_column(column: TableColumn, values: pa.Array, missing: Sequence[str], 
     full = trim_and_mask(values, missing).fill_null("")
     texts = pc.utf8_slice_codeunits(full, 0, CHARS_PER_TOKEN * limit).to_pylist()
     result = _read_tokens(kind, texts) if kind.encoder else _read_words(texts, limit)
-    was_cut = numbers(pc.utf8_length(full), np.int64) > CHARS_PER_TOKEN * limit
+    was_cut = to_numpy_vector(pc.utf8_length(full), np.int64) > CHARS_PER_TOKEN * limit
     return result._replace(truncated=result.truncated | was_cut)
 
 
@@ -115,7 +115,7 @@ def _read_tokens(kind: Text, texts: Sequence[str]) -> _Values:
     return _Values(payloads, ids, tokens.truncated)
 
 
-def _read_images(name: str, kind: Image, values: pa.Array, problems: Findings) -> _Values:
+def _read_images(name: str, kind: Image, values: pa.Array, problems: InvalidRows) -> _Values:
     encoder, payloads, identities = kind.get_encoder(), [b""] * len(values), [b""] * len(values)
     for start in range(0, len(values), IMAGE_ROWS):
         pixels = {}
@@ -136,19 +136,21 @@ def _read_images(name: str, kind: Image, values: pa.Array, problems: Findings) -
     return _Values(payloads, identities)
 
 
-def _read_vectors(name: str, size: int, values: pa.Array, problems: Findings) -> _Values:
+def _read_vectors(name: str, size: int, values: pa.Array, problems: InvalidRows) -> _Values:
     """Read the nonzero entries of Spark ML vectors (type, size, indices, values; type 1 is dense), or of arrays."""
     is_struct = pa.types.is_struct(values.type)
     elements = values.flatten()[3] if is_struct else values
-    counts = numbers(pc.list_value_length(elements), np.int64)
+    counts = to_numpy_vector(pc.list_value_length(elements), np.int64)
     rows, lengths = np.repeat(np.arange(len(values)), counts), counts
     indices = np.arange(len(rows)) - (counts.cumsum() - counts)[rows]
     if is_struct:
         types, sizes, positions, _ = values.flatten()
-        sparse = (numbers(types, np.int8) == 0) & (numbers(pc.list_value_length(positions), np.int64) == counts)
-        lengths = np.where(sparse, numbers(sizes, np.int64), counts)
-        indices[sparse[rows]] = numbers(positions.filter(pa.array(sparse)).flatten(), np.int64)
-    wrong, weights = ~nulls(values) & (lengths != size), numbers(elements.flatten(), np.float32)
+        sparse = (to_numpy_vector(types, np.int8) == 0) & (
+            to_numpy_vector(pc.list_value_length(positions), np.int64) == counts
+        )
+        lengths = np.where(sparse, to_numpy_vector(sizes, np.int64), counts)
+        indices[sparse[rows]] = to_numpy_vector(positions.filter(pa.array(sparse)).flatten(), np.int64)
+    wrong, weights = ~null_mask(values) & (lengths != size), to_numpy_vector(elements.flatten(), np.float32)
     problems.add(name, "wrong vector size", np.flatnonzero(wrong), f"{lengths[wrong.argmax()]}, expected {size}")
     outside = ((indices < 0) | (indices >= size)) & ~wrong[rows]
     problems.add(name, "index outside the vector", np.unique(rows[outside]), f"size {size}")

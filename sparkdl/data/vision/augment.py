@@ -19,7 +19,16 @@ from sparkdl.data.shards.hashing import GOLDEN, combine, mix64
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, NATURAL, UNIT, check_fields
 
-__all__ = ["AUGMENTATIONS", "Augmentation", "ColorJitter", "Cutout", "Flip", "RandomCrop", "augment", "uniforms"]
+__all__ = [
+    "AUGMENTATIONS",
+    "Augmentation",
+    "ColorJitter",
+    "Cutout",
+    "Flip",
+    "RandomCrop",
+    "augment",
+    "draw_row_uniforms",
+]
 
 PURPOSE = 3  # random stream ID, used in the seed (seed, stream, epoch, row)
 LUMA = (0.299, 0.587, 0.114)  # weights of red, green and blue in grey (ITU-R BT.601)
@@ -175,12 +184,12 @@ def augment(steps: Sequence[Augmentation], x: Array, rows: Array, seed: int, epo
     """
     if x.ndim != 4:
         raise InvalidValueError(f"augmentation needs images (H, W, C); got samples {x.shape[1:]}. Set data.shape.")
-    u = uniforms(seed, epoch, rows, sum(step.draws for step in steps))
+    u = draw_row_uniforms(seed, epoch, rows, sum(step.draws for step in steps))
     ends = np.cumsum([step.draws for step in steps])
     return functools.reduce(lambda x, pair: pair[0](x, pair[1]), zip(steps, np.split(u, ends, axis=1), strict=False), x)
 
 
-def uniforms(seed: int, epoch: int, rows: Array, draws: int) -> Array:
+def draw_row_uniforms(seed: int, epoch: int, rows: Array, draws: int) -> Array:
     """Return uniform random numbers (N, draws) in [0, 1) that depend only on seed, epoch and row index."""
     parts = [np.full(len(rows), n % 2**64, np.uint64) for n in (seed, PURPOSE, epoch)]
     h = combine([*(mix64(part) for part in parts), rows.astype(np.uint64)])

@@ -16,10 +16,10 @@ from typing_extensions import Self
 
 from sparkdl._typing import Array
 from sparkdl.comm.transport.addresses import listen
-from sparkdl.comm.transport.auth import ConnectionId, Identity, Refused, server_handshake
+from sparkdl.comm.transport.auth import ConnectionId, HandshakeRejected, Identity, server_handshake
 from sparkdl.comm.transport.handshake import HANDSHAKE_S, Handshake, Handshakes
 from sparkdl.comm.transport.options import TransportOptions
-from sparkdl.comm.transport.tls import tls_of
+from sparkdl.comm.transport.tls import get_tls_factory
 from sparkdl.distributed.protocol.messages import ABORT, ALIVE, GATHER, Message, report_schemas
 from sparkdl.distributed.protocol.wire import Wire
 from sparkdl.distributed.worker.link import DRIVER_HEARTBEATS
@@ -123,7 +123,7 @@ class Coordinator:
         handshakes: Handshakes[ConnectionId] = Handshakes(
             "the coordinator",
             self._listener,
-            tls_of(self._options),
+            get_tls_factory(self._options),
             lambda: server_handshake(self._identity, self._admit),
             self.size,
         )
@@ -132,7 +132,7 @@ class Coordinator:
                 for handshake in handshakes.advance(time.monotonic() + IDLE_S):
                     try:
                         self._register(handshake)
-                    except (OSError, Refused) as e:
+                    except (OSError, HandshakeRejected) as e:
                         handshakes.refuse(handshake, e)
         finally:
             handshakes.close()
@@ -141,7 +141,7 @@ class Coordinator:
 
     def _admit(self, connection: ConnectionId) -> None:
         if connection.peer in self._wires or connection.stream:
-            raise Refused(f"rank {connection.peer} is connected already")
+            raise HandshakeRejected(f"rank {connection.peer} is connected already")
 
     def _register(self, handshake: Handshake[ConnectionId]) -> None:
         """Register an authenticated rank, start its reader thread and send it a first heartbeat."""
@@ -151,7 +151,7 @@ class Coordinator:
         with sending:
             with self._lock:
                 if self._closed.is_set():
-                    raise Refused("the coordinator is closed")
+                    raise HandshakeRejected("the coordinator is closed")
                 self._wires[rank], aborted = (wire, sending), self._aborted
                 self._start_thread(self._serve, f"rank-{rank}", rank, wire, aborted)
             with suppress(OSError):  # the thread that reads reports it

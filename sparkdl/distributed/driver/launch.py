@@ -17,10 +17,10 @@ from sparkdl.distributed.failure import Failure
 from sparkdl.distributed.protocol.messages import Message, MessageKind
 from sparkdl.distributed.state_parts import PartCollector, StateParts
 from sparkdl.train import Loop, Profile
-from sparkdl.train.profiling.usage import Usage, WorkerTable
-from sparkdl.train.state import RunState
+from sparkdl.train.profiling.usage import Usage, WorkerUsage
+from sparkdl.train.state import StateSnapshot
 
-__all__ = ["Launch"]
+__all__ = ["LaunchMonitor"]
 
 log = logging.getLogger(__name__)
 
@@ -30,7 +30,7 @@ NOTICE_S = 20.0  # waiting this long for task slots is logged
 LONGEST_S = 1.0  # cap on the time that one iteration of the event loop adds to the clock
 
 
-class Launch:
+class LaunchMonitor:
     """Pass the workers' reports to the training loop and to a `Supervisor`, and carry out its actions.
 
     `parts` describes a partitioned training state. `pause` is called after each epoch; if it returns True, the ranks
@@ -56,7 +56,7 @@ class Launch:
         self._saved_counters = loop.run.counters()  # from the last full state that rank 0 sent
         self._pause = pause
         self._pause_reason: str | None = None  # reason for ending this launch but not the fit
-        self._workers = loop.run.workers = WorkerTable(coordinator.size)
+        self._workers = loop.run.workers = WorkerUsage(coordinator.size)
         self._job_over = False
         self._seconds, self._last_tick = 0.0, time.monotonic()
         self._next_poll_s = 0.0
@@ -72,7 +72,7 @@ class Launch:
             self._abandon()
             raise
         if finish.failure is not None:
-            self._loop.run.count_from(self._saved_counters)
+            self._loop.run.restore_counters(self._saved_counters)
             if isinstance(finish.failure.error, InsufficientSlotsError) and self._had_competitor:
                 return replace(finish.failure, transient=True)
         return finish.failure
@@ -149,10 +149,10 @@ class Launch:
                 loop.run.profile = Profile.from_dict(data["profile"])
         elif kind == MessageKind.STEPS:
             for step in data["steps"]:
-                loop.run.count_from(step["run"])
+                loop.run.restore_counters(step["run"])
                 loop.step_end(step["logs"])
         elif kind in (MessageKind.STATE, MessageKind.EPOCH):
-            loop.run.restore(RunState(message.arrays, data))
+            loop.run.restore(StateSnapshot(message.arrays, data))
             self._saved_counters = loop.run.counters()
             if kind == MessageKind.EPOCH:
                 loop.epoch_end(data["record"])

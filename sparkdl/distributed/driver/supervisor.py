@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from sparkdl.backends.base import StartProgress
 from sparkdl.backends.errors import InsufficientSlotsError
 from sparkdl.distributed.driver.coordinator import GONE
-from sparkdl.distributed.failure import Evidence, Failure, RankFailure
+from sparkdl.distributed.failure import Failure, FailureEvidence, RankFailure
 from sparkdl.distributed.protocol.messages import Message, MessageKind
 
 __all__ = ["GRACE_S", "SETTLE_S", "Abort", "Action", "Cancel", "Finish", "SendMessage", "Supervisor"]
@@ -76,7 +76,7 @@ class Supervisor:
         self.present: set[int] = set()  # ranks whose connections are open
         self._size, self._connect_timeout_s = size, connect_timeout_s
         self._patience_s = timeout_s + GRACE_S
-        self._evidence = Evidence()
+        self._evidence = FailureEvidence()
         self._survivors: dict[int, Message] = {}
         self._ended: set[int] = set()
         self._first_failure: Abort | None = None  # the first failure

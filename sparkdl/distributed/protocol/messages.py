@@ -14,7 +14,7 @@ from sparkdl._typing import Array
 from sparkdl.compiled import KernelStatus
 from sparkdl.train.profiling.usage import Usage
 from sparkdl.train.sparse.dirty_rows import CUT
-from sparkdl.train.state import COUNTERS, Run
+from sparkdl.train.state import COUNTERS, TrainState
 from sparkdl.versions import StrEnum
 
 __all__ = [
@@ -25,8 +25,8 @@ __all__ = [
     "Message",
     "MessageKind",
     "MessageSchema",
+    "find_schema_violation",
     "report_schemas",
-    "violation",
 ]
 
 
@@ -37,7 +37,7 @@ class MessageKind(StrEnum):
     HELLO = "hello"  # host, pid: the rank has connected
     STEPS = "steps"  # steps: counters and metrics of the updates since the last report; from rank 0
     USAGE = "usage"  # the fields of a `Usage`; profile, where updates were timed; from every rank, every few seconds
-    STATE = "state"  # a `RunState` within an epoch, from rank 0, which then waits for GO
+    STATE = "state"  # a `StateSnapshot` within an epoch, from rank 0, which then waits for GO
     EPOCH = "epoch"  # the same after an epoch; record: the epoch's metrics
     PART = "part"  # a rank's share of a partitioned state; from every rank
     SURVIVOR = "survivor"  # run: counters; sent when another rank was lost (`recovery`)
@@ -73,7 +73,7 @@ class MessageSchema(NamedTuple):
     arrays: Mapping[str, Array] = {}
 
 
-_RUN = {f.name: type(f.default) for f in fields(Run) if f.name in COUNTERS}
+_RUN = {f.name: type(f.default) for f in fields(TrainState) if f.name in COUNTERS}
 _STATE = {"run": _RUN, "schedule": {str: object}, "strategy": {str: object}}
 _PROFILE = (None, {str: {"seconds": float, "calls": int}})
 _RECORD = {"epoch": int, "step": int, "lr": float, "seconds": float, "samples_per_s": float}
@@ -112,7 +112,7 @@ def report_schemas(state: Mapping[str, Array]) -> dict[str, MessageSchema]:
     }  # fmt: skip
 
 
-def violation(message: Message, schemas: Mapping[str, MessageSchema]) -> str | None:
+def find_schema_violation(message: Message, schemas: Mapping[str, MessageSchema]) -> str | None:
     """Describe the first schema violation in a message, or return None if it is valid."""
     if message.kind not in schemas:
         return f"unknown message kind {message.kind!r}"

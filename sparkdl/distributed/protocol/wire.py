@@ -18,7 +18,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.transport.stream import Stream
-from sparkdl.distributed.protocol.messages import Message, MessageSchema, violation
+from sparkdl.distributed.protocol.messages import Message, MessageSchema, find_schema_violation
 from sparkdl.errors import InvalidValueError, SparkdlError
 from sparkdl.storage.mapped import mapped_zeros
 
@@ -86,7 +86,7 @@ class Wire:
         for array in arrays.values():
             self._fill(_as_bytes(array), timeout_s)
         message = Message(kind, data, arrays)
-        if problem := violation(message, self._schema):
+        if problem := find_schema_violation(message, self._schema):
             raise WireError(f"a message from {self._peer} is malformed: {problem}")
         return message
 

@@ -149,7 +149,7 @@ class BucketSize:
         self._seconds: list[list[float]] = [[]]  # step times per candidate
         self.nbytes, self.may_overlap = self._sizes[0], any(self._sizes)
 
-    def step_over(self, seconds: float) -> bool:
+    def record_step_time(self, seconds: float) -> bool:
         """Record a step time and return whether the bucket size changed. Collective."""
         if len(self._sizes) == 1:
             return False

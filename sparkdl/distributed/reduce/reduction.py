@@ -12,7 +12,7 @@ from numpy.typing import DTypeLike
 from sparkdl._typing import Array
 from sparkdl.backends.base import Slots
 from sparkdl.comm import AllReducer, Transport
-from sparkdl.comm.chooser import Choice, algorithms
+from sparkdl.comm.chooser import AlgorithmChoice, available_algorithms
 from sparkdl.comm.collectives import ALLREDUCE_ALGORITHMS
 from sparkdl.comm.compress import Compressor, CompressorState, compressed_allreduce
 from sparkdl.comm.topology import Hosts
@@ -25,14 +25,14 @@ from sparkdl.train import StepVector
 __all__ = [
     "MEMORY",
     "NAMES",
+    "CompressedRange",
     "CompressedSum",
-    "SummedPiece",
     "check_algorithm",
     "check_hosts",
-    "from_zero",
-    "named_memories",
-    "reducer_for",
-    "restore_memories",
+    "create_reducer",
+    "export_compressor_states",
+    "rebase_segments",
+    "restore_compressor_states",
 ]
 
 HIERARCHICAL = ("hierarchical", "hierarchical_sliced")
@@ -54,7 +54,7 @@ def check_hosts(name: str, slots: Slots) -> None:
         raise ConfigError(_format_hosts_error(name, "all workers run on one host"))
 
 
-def reducer_for(name: str, context: WorkerContext, group: Transport | None = None) -> AllReducer:
+def create_reducer(name: str, context: WorkerContext, group: Transport | None = None) -> AllReducer:
     """Create the allreduce implementation for an algorithm name. Collective over `group`, or all ranks.
 
     The choice that "fastest" makes is stored in the strategy state, so it survives a restart.
@@ -66,12 +66,12 @@ def reducer_for(name: str, context: WorkerContext, group: Transport | None = Non
     if name == "auto":
         budget_s = 0.0 if isinstance(context.comm, InProcessTransport) else BUDGET_S  # not worth it for threads
         return AllReducer(comm, budget_s=budget_s, reproducible=True)
-    if name in HIERARCHICAL and name not in algorithms(Hosts.of(comm.hosts)):
+    if name in HIERARCHICAL and name not in available_algorithms(Hosts.of(comm.hosts)):
         raise ConfigError(_format_hosts_error(name, f"{comm.size} workers run on {len(set(comm.hosts))} of them"))
     if name != "fastest":
         return AllReducer(comm, algorithm=name)
     known = context.run.strategy_state.get("table")
-    reducer = AllReducer(comm, table=known and [Choice(*row) for row in known])
+    reducer = AllReducer(comm, table=known and [AlgorithmChoice(*row) for row in known])
     context.run.strategy_state["table"] = [list(choice) for choice in reducer.table]
     return reducer
 
@@ -83,12 +83,12 @@ def _format_hosts_error(name: str, actual: str) -> str:
     )
 
 
-def named_memories(states: Sequence[CompressorState]) -> dict[str, Array]:
+def export_compressor_states(states: Sequence[CompressorState]) -> dict[str, Array]:
     """Flatten the compressor states of consecutive gradient ranges into named arrays for a checkpoint."""
     return {f"{MEMORY}{k}/{name}": a for k, state in enumerate(states) for name, a in state.items()}
 
 
-def restore_memories(
+def restore_compressor_states(
     states: Sequence[CompressorState], context: WorkerContext, heir: int = 0, sums_of: float = 1
 ) -> None:
     """Restore compressor states after a restart, in place.
@@ -118,12 +118,12 @@ def restore_memories(
                 at += size
 
 
-def from_zero(segments: Sequence[Segment]) -> list[Segment]:
+def rebase_segments(segments: Sequence[Segment]) -> list[Segment]:
     """Shift consecutive segments so that the first one starts at offset 0."""
     return [s._replace(start=s.start - segments[0].start, stop=s.stop - segments[0].start) for s in segments]
 
 
-class SummedPiece(NamedTuple):
+class CompressedRange(NamedTuple):
     """A range of the gradient vector with its reducer and its compressor state."""
 
     where: slice
@@ -148,18 +148,18 @@ class CompressedSum:
     ) -> None:
         self._compressor, self._seed = compressor, seed
         self._sent = self._dense = 0
-        self.pieces: list[SummedPiece] = []
+        self.pieces: list[CompressedRange] = []
         for reducer, segments in summed:
             start, stop = (segments[0].start, segments[-1].stop) if segments else (0, 0)
-            state = compressor.init(stop - start, dtype, from_zero(segments))
-            self.pieces.append(SummedPiece(slice(start, stop), reducer, state))
+            state = compressor.init(stop - start, dtype, rebase_segments(segments))
+            self.pieces.append(CompressedRange(slice(start, stop), reducer, state))
 
     @property
     def memories(self) -> list[CompressorState]:
         """The compressor state of each gradient range, which a restart must restore."""
         return [piece.state for piece in self.pieces]
 
-    def add_up(self, vec: Array, step: int) -> None:
+    def sum_over_ranks(self, vec: Array, step: int) -> None:
         """Sum `vec` over the ranks, in place. `step` seeds stochastic compressors."""
         for where, reducer, state in self.pieces:
             traffic = compressed_allreduce(
@@ -176,7 +176,7 @@ class CompressedSum:
         if not math.isfinite(sums.loss):
             sums.gradient.fill(np.nan)
         elif sums.weight > 0:
-            self.add_up(sums.mean(), step)
+            self.sum_over_ranks(sums.mean(), step)
         return sums.gradient
 
     def figures(self) -> dict[str, Any]:

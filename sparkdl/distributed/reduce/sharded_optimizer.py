@@ -16,10 +16,10 @@ from sparkdl.nn.layout import Layout, Segment
 from sparkdl.optim import Optimizer
 from sparkdl.optim.clip import norm
 from sparkdl.optim.rule import ElementwiseRule
-from sparkdl.train import Run, StepSums, StepVector, Task, apply_update
-from sparkdl.train.update import OwnSlice
+from sparkdl.train import FitSpec, StepSums, StepVector, TrainState, apply_update
+from sparkdl.train.update import ParameterShard
 
-__all__ = ["SlicedUpdate", "segments_within", "slice_bounds"]
+__all__ = ["ShardedOptimizerStep", "clip_segments", "slice_bounds"]
 
 
 def slice_bounds(optimizer: Optimizer, layout: Layout, size: int, whole: bool = False) -> tuple[int, ...]:
@@ -32,18 +32,18 @@ def slice_bounds(optimizer: Optimizer, layout: Layout, size: int, whole: bool = 
     return tuple(int(ends[np.argmin(abs(ends - at))]) for at in even)
 
 
-class SlicedUpdate:
+class ShardedOptimizerStep:
     """An optimizer step sharded across ranks, after which all ranks have the same parameters.
 
     `run.opt_state` shrinks to this rank's shard; `optimizer_state` reassembles the full state.
     """
 
-    def __init__(self, task: Task, run: Run, comm: Transport, allreduce: Callable[[Array], None]) -> None:
+    def __init__(self, task: FitSpec, run: TrainState, comm: Transport, allreduce: Callable[[Array], None]) -> None:
         self._task, self._run, self._comm, self._allreduce = task, run, comm, allreduce
         layout = task.model.layout
         self._bounds = slice_bounds(task.optimizer, layout, comm.size)
         own = slice(self._bounds[comm.rank], self._bounds[comm.rank + 1])
-        self._own = OwnSlice(own, tuple(segments_within(layout, own)), self._norm)
+        self._own = ParameterShard(own, tuple(clip_segments(layout, own)), self._norm)
         self._sliced = set(run.opt_state) - {"t"}  # t is the step counter
         for name in self._sliced:
             run.opt_state[name] = run.opt_state[name][own].copy()
@@ -51,7 +51,7 @@ class SlicedUpdate:
     def apply(self, sums: StepVector) -> StepSums:
         """Reduce-scatter the gradients, update the local shard and allgather the parameters, in place."""
         gradient = reduce_scatter(self._comm, sums.gradient, bounds=self._bounds)
-        self._allreduce(sums.rest)
+        self._allreduce(sums.buffers_and_totals)
         summary = apply_update(self._task, self._run, sums, sums.mean(gradient), self._own)
         allgather(self._comm, self._run.params[: self._bounds[-1]], self._bounds)
         return summary
@@ -70,7 +70,7 @@ class SlicedUpdate:
         return float(np.sqrt(squares[0]))
 
 
-def segments_within(layout: Layout, own: slice) -> list[Segment]:
+def clip_segments(layout: Layout, own: slice) -> list[Segment]:
     """Clip the trainable segments to the range `own`, with offsets relative to its start."""
     parts = []
     for s in layout.trainable_segments:

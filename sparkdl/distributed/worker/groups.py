@@ -12,7 +12,7 @@ from sparkdl.backends.base import Endpoint, GroupId, Member
 from sparkdl.comm import AllGather, Metered, Transport, TransportOptions, allgatherv, allreduce, broadcast, reduce
 from sparkdl.comm.transport.subgroup import Subgroup
 
-__all__ = ["NewGroup", "WorkerGroup", "group_maker"]
+__all__ = ["NewGroup", "WorkerGroup", "create_group_factory"]
 
 NewGroup = Callable[[str, Sequence[Endpoint]], list[Transport]]
 """Join a named process group and return one transport per endpoint. All ranks call this together.
@@ -21,7 +21,7 @@ The caller must close the transports, except those from `WorkerContext.new_group
 """
 
 
-def group_maker(member: Member, launch: GroupId, options: TransportOptions, allgather: AllGather) -> NewGroup:
+def create_group_factory(member: Member, launch: GroupId, options: TransportOptions, allgather: AllGather) -> NewGroup:
     """Return the function with which this rank joins additional process groups."""
 
     def new_group(name: str, endpoints: Sequence[Endpoint]) -> list[Transport]:

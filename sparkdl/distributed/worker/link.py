@@ -14,11 +14,11 @@ from typing_extensions import Self
 from sparkdl._typing import Array
 from sparkdl.backends.errors import DriverUnreachableError
 from sparkdl.comm import PeerAborted
-from sparkdl.comm.transport.auth import ConnectionId, Identity, Refused, client_handshake
+from sparkdl.comm.transport.auth import ConnectionId, HandshakeRejected, Identity, client_handshake
 from sparkdl.comm.transport.handshake import HANDSHAKE_S, Handshake
 from sparkdl.comm.transport.options import TransportOptions
-from sparkdl.comm.transport.stream import Tls, stream_over
-from sparkdl.comm.transport.tls import tls_of
+from sparkdl.comm.transport.stream import Tls, wrap_socket
+from sparkdl.comm.transport.tls import get_tls_factory
 from sparkdl.distributed.protocol.messages import ABORT, ALIVE, ANSWERS, GATHER, Message, MessageKind
 from sparkdl.distributed.protocol.wire import Wire
 from sparkdl.errors import TrainingError
@@ -59,12 +59,12 @@ class Link:
         Raises:
             DriverUnreachableError: If that does not succeed within `options.connect_timeout_s`.
         """
-        deadline, tls = time.monotonic() + options.connect_timeout_s, tls_of(options)
+        deadline, tls = time.monotonic() + options.connect_timeout_s, get_tls_factory(options)
         while True:
             try:
                 return cls(_connect(address, identity, tls), identity.rank, identity.size, options.timeout_s)
-            except (OSError, Refused) as e:
-                if time.monotonic() + RETRY_S >= deadline or isinstance(e, Refused):
+            except (OSError, HandshakeRejected) as e:
+                if time.monotonic() + RETRY_S >= deadline or isinstance(e, HandshakeRejected):
                     raise DriverUnreachableError(
                         f"rank {identity.rank} cannot reach the driver at {address[0]} port {address[1]}: {e}. "
                         "Executors must be able to connect to spark.driver.host; a firewall may need "
@@ -145,7 +145,7 @@ class Link:
 
 def _connect(address: tuple[str, int], identity: Identity, tls: Tls | None) -> Wire:
     """Open an authenticated connection and wait for the driver's first message."""
-    stream = stream_over(socket.create_connection(address, HANDSHAKE_S), tls, address[0])
+    stream = wrap_socket(socket.create_connection(address, HANDSHAKE_S), tls, address[0])
     try:
         handshake = Handshake(stream, client_handshake(identity, ConnectionId(identity.size - 1, 0)))
         while events := handshake.advance():

@@ -19,21 +19,21 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.backends.base import Endpoint, GroupId, Member, Remote
+from sparkdl.backends.base import BroadcastRef, Endpoint, GroupId, Member
 from sparkdl.comm import CommError, Transport, TransportOptions, barrier
 from sparkdl.comm.transport.auth import Identity
 from sparkdl.compiled import kernel_status
 from sparkdl.data import Handle, ShardReader
-from sparkdl.distributed.context import BY_RANK, PeerMode, WorkerContext, WorkerSteps, split_own
+from sparkdl.distributed.context import BY_RANK, PeerMode, WorkerContext, WorkerSteps, split_rank_state
 from sparkdl.distributed.failure import RankFailure
 from sparkdl.distributed.protocol.messages import MessageKind
 from sparkdl.distributed.recovery import send_survivor_state
-from sparkdl.distributed.worker.groups import NewGroup, group_maker
+from sparkdl.distributed.worker.groups import NewGroup, create_group_factory
 from sparkdl.distributed.worker.link import Link
-from sparkdl.train import Callback, Loop, Run, ShardWorker, Task
+from sparkdl.train import Callback, FitSpec, Loop, ShardWorker, TrainState
 from sparkdl.train.callbacks.base import Logs
 from sparkdl.train.sparse.dirty_rows import ROWS
-from sparkdl.train.state import RunState
+from sparkdl.train.state import StateSnapshot
 
 __all__ = ["DriverAddress", "WorkerJob", "run_rank"]
 
@@ -66,28 +66,31 @@ class WorkerJob:
     Attributes:
         mode: Training strategy.
         task: Specification of the fit.
-        values: Non-array values of the initial `RunState`.
+        values: Non-array values of the initial `StateSnapshot`.
         every_steps: Steps between state reports, or None to report only after each epoch.
         parts: Index of each rank's model partition. Empty if every rank holds the full model.
     """
 
     mode: PeerMode
-    task: Task
+    task: FitSpec
     values: Mapping[str, Any]
     every_steps: int | None = None
     parts: tuple[int, ...] = ()
 
-    def reports_part(self, rank: int) -> bool:
+    def reports_partition(self, rank: int) -> bool:
         """Return whether `rank` is the first replica of its partition, which reports it to the driver."""
         return bool(self.parts) and self.parts.index(self.parts[rank]) == rank
 
 
 def run_rank(
-    driver: DriverAddress, job: Remote[WorkerJob], states: Sequence[Mapping[str, Remote[Array]]], member: Member
+    driver: DriverAddress,
+    job: BroadcastRef[WorkerJob],
+    states: Sequence[Mapping[str, BroadcastRef[Array]]],
+    member: Member,
 ) -> None:
     """Run one rank from connection to final report, and report any failure to the driver.
 
-    `states` holds the arrays of the initial `RunState` for each model partition.
+    `states` holds the arrays of the initial `StateSnapshot` for each model partition.
     """
     network, group = driver.network, driver.group
     identity = Identity.of(member.rank, member.size + 1, group.job_id, group.attempt, group.secret)
@@ -96,7 +99,7 @@ def run_rank(
             link.send(MessageKind.HELLO, {"host": socket.gethostname(), "pid": os.getpid()})
             worker_job, handle = job.value, member.handle
             with member.connect(group, network, link.allgather) as comm:
-                new_group = group_maker(member, group, network, link.allgather)
+                new_group = create_group_factory(member, group, network, link.allgather)
                 _train(
                     worker_job,
                     states[worker_job.parts[member.rank] if worker_job.parts else 0],
@@ -112,16 +115,16 @@ def run_rank(
 
 def _train(
     job: WorkerJob,
-    arrays: Mapping[str, Remote[Array]],
+    arrays: Mapping[str, BroadcastRef[Array]],
     handle: Handle,
     comm: Transport,
     new_group: NewGroup,
     link: Link,
 ) -> None:
     run = _restore_run(
-        RunState({name: np.array(shared.read_once()) for name, shared in arrays.items()}, job.values), comm.rank
+        StateSnapshot({name: np.array(shared.read_once()) for name, shared in arrays.items()}, job.values), comm.rank
     )
-    own, run.strategy_state = split_own(run.strategy_state)
+    own, run.strategy_state = split_rank_state(run.strategy_state)
     with ExitStack() as stack:
         worker = ShardWorker(job.task, ShardReader(handle, job.task.info))
         stack.callback(worker.close)
@@ -150,9 +153,9 @@ def _train(
             raise
 
 
-def _restore_run(state: RunState, rank: int) -> Run:
+def _restore_run(state: StateSnapshot, rank: int) -> TrainState:
     """Build a rank's initial training state. Only rank 0 keeps the partial epoch metrics, as they get summed."""
-    run = Run(state.arrays["params"])
+    run = TrainState(state.arrays["params"])
     run.restore(state)
     if rank:
         run.epoch_metrics[...] = 0
@@ -169,13 +172,13 @@ class _Reporter(Callback):
     def __init__(self, context: WorkerContext, steps: WorkerSteps, link: Link, job: WorkerJob) -> None:
         self._context, self._steps, self._link, self._every = context, steps, link, job.every_steps
         self._is_root = context.comm.rank == 0
-        self._partitioned, self._reports_part = bool(job.parts), job.reports_part(context.comm.rank)
+        self._partitioned, self._reports_part = bool(job.parts), job.reports_partition(context.comm.rank)
         self._sent = context.run.step  # the step whose state the driver has
         self._skipped = context.run.skipped  # the total of all ranks at that step
         self._logs: list[dict[str, Any]] = []
         self._logged = time.monotonic()
 
-    def step_end(self, run: Run, logs: Logs) -> None:
+    def step_end(self, run: TrainState, logs: Logs) -> None:
         if self._is_root:
             self._logs.append({"run": run.counters(), "logs": dict(logs)})
             if time.monotonic() - self._logged >= LOG_S:
@@ -185,7 +188,7 @@ class _Reporter(Callback):
         if due and run.step_in_epoch < run.steps_per_epoch:
             self._send_state(MessageKind.STATE, self._steps.totals(run.epoch_metrics), {})
 
-    def epoch_end(self, run: Run, record: Logs) -> None:
+    def epoch_end(self, run: TrainState, record: Logs) -> None:
         self._send_state(MessageKind.EPOCH, run.epoch_metrics, {"record": run.history[-1]})
 
     def finish(self, loop: Loop) -> None:
@@ -205,7 +208,7 @@ class _Reporter(Callback):
         self._sent = run.step
         self._sum_skips()
         rows = self._steps.changed_rows()
-        optimizer, mode = dict(self._steps.optimizer_state()), dict(self._steps.mode_state(rows))
+        optimizer, mode = dict(self._steps.optimizer_state()), dict(self._steps.gather_strategy_state(rows))
         state = replace(run, params=params, opt_state=optimizer, strategy_state=mode, epoch_metrics=metrics).state()
         if run.marks is not None:
             run.marks.clear()
@@ -213,7 +216,7 @@ class _Reporter(Callback):
             name: a for name, a in state.arrays.items() if self._partitioned and name.startswith(("params", "opt/"))
         }
         if self._partitioned:
-            own = {f"strategy/{BY_RANK}{name}": a for name, a in self._steps.part_state().items()}
+            own = {f"strategy/{BY_RANK}{name}": a for name, a in self._steps.partition_state().items()}
             self._link.send(MessageKind.PART, {}, own | (partition if self._reports_part else {}))
         if not self._is_root:
             return

@@ -21,10 +21,10 @@ from sparkdl.comm import CommError, Transport
 from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.worker.groups import WorkerGroup
-from sparkdl.train import Part, Step, StepSums
+from sparkdl.train import PartialResult, Step, StepSums
 from sparkdl.train.update import learning_rate
 
-__all__ = ["Assignment", "AsyncSteps", "Reply", "Service", "serve_queue"]
+__all__ = ["Assignment", "AsyncSteps", "Reply", "ServiceThread", "serve_queue"]
 
 TAG = 0
 
@@ -75,7 +75,7 @@ def serve_queue(t: Transport) -> None:
         ]  # the one served comes last
 
 
-class Service:
+class ServiceThread:
     """A thread that serves other ranks over a transport of its own until they have left, or communication ends."""
 
     def __init__(self, serve: Callable[[Transport], None], transport: Transport, name: str) -> None:
@@ -118,11 +118,11 @@ class AsyncSteps(WorkerSteps):
         comm, *own = context.new_group("queue", endpoints)
         ranks = (*group.clients, size)
         self._queue = Subgroup(comm, ranks) if group.is_client else comm
-        self._service = Service(serve_queue, Subgroup(own[0], ranks), "queue") if own else None
+        self._service = ServiceThread(serve_queue, Subgroup(own[0], ranks), "queue") if own else None
         self._base = self._local_step = context.run.step
 
     @abstractmethod
-    def update(self, epoch: int, index: int) -> tuple[Part, StepSums]:
+    def update(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
         """Run one local update on this worker's rows of minibatch `index` of `epoch`. It may change run.step."""
 
     def idle(self) -> StepSums:
@@ -141,12 +141,12 @@ class AsyncSteps(WorkerSteps):
             self._local_step += 1
             reached = min(reached, boundary - 1)
         else:
-            part, sums = Part(np.empty(0), np.zeros_like(run.epoch_metrics)), self.idle()
+            part, sums = PartialResult(np.empty(0), np.zeros_like(run.epoch_metrics)), self.idle()
             if assignment is Assignment.STOP:
                 run.stop(context.stop_request or "the driver asked for it")
         run.step = reached
         advanced = reached - previous_step
-        rows = sum(context.task.rows_of(index + i) for i in range(advanced))
+        rows = sum(context.task.rows_in_update(index + i) for i in range(advanced))
         return Step(sums._replace(rows=rows), part.metrics, part.profile, advanced)
 
     def close(self, error: BaseException | None = None) -> None:

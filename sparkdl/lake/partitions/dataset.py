@@ -17,9 +17,9 @@ from pyspark.sql import functions as F
 from sparkdl.config import Config
 from sparkdl.data import DataInfo
 from sparkdl.data.schema import check_columns
-from sparkdl.data.spark.columns import named_column
-from sparkdl.data.spark.errors import SPARK_ERRORS, spooling_error
-from sparkdl.data.spark.session import use_own_python
+from sparkdl.data.spark.columns import quote_column
+from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error
+from sparkdl.data.spark.session import use_driver_python
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.values import normalize_value
@@ -67,7 +67,7 @@ class LakeTable:
                 raise ConfigError(
                     f"checks.ranges must name one of the columns {', '.join(self._columns)}; got {name!r}."
                 )
-        use_own_python(spark)
+        use_driver_python(spark)
         self._source = open_source(spark, config.lake, self._columns, spec=spec)
         self._cached: list[DataFrame] = []
         # Fingerprints are comparable only over the same columns, so each starts with a hash of the column names.
@@ -163,25 +163,25 @@ class LakeTable:
             fresh, rest = self._source.read(seen, window.fresh), self._read(seen, others)
         check_columns(self._columns, fresh.columns)
         sampled = self._is_replayed(rest, seen) | (self._is_in(window.older) & self._is_held_out(rest))
-        rest = rest.where(self._is_in(complete) | sampled).select(*map(named_column, self._columns))
+        rest = rest.where(self._is_in(complete) | sampled).select(*map(quote_column, self._columns))
         self._cached += [df.persist(StorageLevel.DISK_ONLY) for df in (fresh, rest)]
-        rows = fresh.select(*map(named_column, self._columns)).unionByName(rest)
+        rows = fresh.select(*map(quote_column, self._columns)).unionByName(rest)
         return fresh, lambda values: rows.where(self._is_in(values))
 
     def _read(self, seen: Manifest, values: Collection[str]) -> DataFrame:
         df = self._source.read(seen, values, columns=self._columns)
-        return df.select(*(named_column(name) for name in self._columns if name in df.columns))
+        return df.select(*(quote_column(name) for name in self._columns if name in df.columns))
 
     def _measure(self, df: DataFrame) -> tuple[Counter[str], dict[str, str]]:
         """Return each partition's row count and a fingerprint that is independent of row order and file layout."""
         hashes = content_hash(df, self._hashed_columns).cast("decimal(38,0)")
-        groups = df.groupBy(F.trim(named_column(self._lake.partition).cast("string"))).agg(F.count("*"), F.sum(hashes))
+        groups = df.groupBy(F.trim(quote_column(self._lake.partition).cast("string"))).agg(F.count("*"), F.sum(hashes))
         try:
             sums = {
                 normalize_value(str(value), self._lake.type): (count, total) for value, count, total in groups.collect()
             }
         except SPARK_ERRORS as e:
-            raise spooling_error(e) from e
+            raise convert_ingest_error(e) from e
         fingerprints = {value: f"{self._fingerprint_prefix}{count}:{total}" for value, (count, total) in sums.items()}
         return Counter({value: count for value, (count, _) in sums.items()}), fingerprints
 

@@ -15,7 +15,7 @@ from sparkdl.config.retraining import EvaluationConfig
 from sparkdl.errors import DataError
 from sparkdl.lake.promotion.scores import BUCKETS, Scores, accumulate_scores
 from sparkdl.train import Metric
-from sparkdl.train.callbacks.monitor import direction
+from sparkdl.train.callbacks.monitor import improvement_sign
 from sparkdl.train.metrics import LogLoss, MeanSquaredError
 
 __all__ = ["Score", "Verdict", "apply_promotion_rules", "evaluate_candidate"]
@@ -114,7 +114,7 @@ def evaluate_candidate(
             "evaluation.holdout and the latest partitions."
         )
     past = _compute_score(rest[0].buckets.sum(axis=1), compute_metric) if rest else None
-    gains = None if champion is None else _bootstrap_gains(scores, compute_metric, direction(metric.name))
+    gains = None if champion is None else _bootstrap_gains(scores, compute_metric, improvement_sign(metric.name))
     slices = {
         f"{name} = {value}": _compute_score(sums, compute_metric)
         for (name, value), sums in sorted(scores.slices.items())
@@ -127,7 +127,7 @@ def evaluate_candidate(
 
 def apply_promotion_rules(verdict: Verdict, gains: Array | None, config: EvaluationConfig) -> Verdict:
     """Apply the promotion rules to measured scores. `gains` holds the improvement in each bootstrap resample."""
-    sign, score, reasons = direction(verdict.metric), verdict.score, []
+    sign, score, reasons = improvement_sign(verdict.metric), verdict.score, []
     if not math.isfinite(score.challenger):
         return replace(verdict, reasons=(f"its {verdict.metric} is {score.challenger}",))
     if score.champion is not None and score.rows < MIN_ROWS:

@@ -19,15 +19,15 @@ from pyspark.sql import functions as F
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.api.sources import backend_of
-from sparkdl.backends.base import Remote
-from sparkdl.backends.spark.errors import readable_errors
+from sparkdl.api.sources import create_backend
+from sparkdl.backends.base import BroadcastRef
+from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.data import DataSpec, LabelMap
 from sparkdl.data.schema import check_columns
-from sparkdl.data.shards.hashing import owner
+from sparkdl.data.shards.hashing import assign_shards
 from sparkdl.data.shards.pack import LabelledRows
-from sparkdl.data.spark.columns import Groups, bundled, named_column, restored
-from sparkdl.data.spark.materialize import packing_of
+from sparkdl.data.spark.columns import Groups, quote_column, select_bundles, unbundle_columns
+from sparkdl.data.spark.materialize import resolve_packing
 from sparkdl.data.spark.session import parallelism
 from sparkdl.errors import ConfigError
 from sparkdl.storage.tensors import pack, unpack
@@ -93,7 +93,7 @@ def accumulate_scores(
 
     def compute_metric(model: int, sums: Array) -> float | None:
         metric_set = evaluator.metric_sets[model]
-        return float(metric_set.results(sums)[metric.name]) if metric_set.tells(sums) else None
+        return float(metric_set.results(sums)[metric.name]) if metric_set.is_informative(sums) else None
 
     return totals, compute_metric
 
@@ -167,7 +167,7 @@ class _Evaluator:
             return self.create_empty()
         first, usable = encoded[0], np.logical_and.reduce([rows.usable for rows in encoded])
         keep = usable[first.usable]
-        y, w, bucket = first.rows.y[keep], first.rows.w, owner(first.h[keep], BUCKETS)
+        y, w, bucket = first.rows.y[keep], first.rows.w, assign_shards(first.h[keep], BUCKETS)
         w = np.ones(len(y)) if w is None else w[keep]
         y = y.astype(self.specs[0].dtype) if self.labels is None else self.labels.encode(y, unknown=-1)
         x = (rows.rows.x[usable[rows.usable]] for rows in encoded)
@@ -221,12 +221,12 @@ def _evaluate_on_spark(evaluator: _Evaluator, tables: Sequence[DataFrame]) -> li
     for df in tables:
         check_columns(evaluator.columns, df.columns)
         for spec, scorer in zip(evaluator.specs, evaluator.models, strict=True):
-            scorer.data.checked(packing_of(df, spec))  # report mismatched columns before starting the job
-    wanted = [named_column(name) for name in evaluator.columns]
+            scorer.data.match_columns(resolve_packing(df, spec))  # report mismatched columns before starting the job
+    wanted = [quote_column(name) for name in evaluator.columns]
     numbered = (df.select(*wanted, F.lit(i).alias(TABLE)) for i, df in enumerate(tables))
     union = functools.reduce(lambda one, other: one.unionByName(other), numbered)
-    columns, groups = bundled(union, (*evaluator.columns, TABLE))
-    with readable_errors(), backend_of(union).share(evaluator) as shared:
+    columns, groups = select_bundles(union, (*evaluator.columns, TABLE))
+    with translate_spark_errors(), create_backend(union).share(evaluator) as shared:
         # Every task returns a full set of sums, so use no more tasks than there are slots.
         coalesced = columns.coalesce(parallelism(union.sparkSession))
         task_results = coalesced.mapInArrow(
@@ -241,12 +241,12 @@ def _evaluate_on_spark(evaluator: _Evaluator, tables: Sequence[DataFrame]) -> li
 
 
 def _evaluate_partition(
-    shared: Remote[_Evaluator], groups: Groups, batches: Iterator[pa.RecordBatch]
+    shared: BroadcastRef[_Evaluator], groups: Groups, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     """Evaluate one Spark partition, and yield one row of serialized sums per dataset."""
     evaluator, totals = shared.value, dict[int, Scores]()
     for raw_batch in batches:
-        batch = restored(raw_batch, (*evaluator.columns, TABLE), groups)
+        batch = unbundle_columns(raw_batch, (*evaluator.columns, TABLE), groups)
         numbers = batch.column(TABLE)
         for i in pc.unique(numbers).to_pylist():
             scores = evaluator.scores([batch.filter(pc.equal(numbers, i))])

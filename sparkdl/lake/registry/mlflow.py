@@ -14,13 +14,13 @@ from sparkdl.api import load
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.tracking.mlflow_model import create_client, ensure_experiment, ensure_registered_model, upload_model
 
-__all__ = ["mirror"]
+__all__ = ["sync_champion_alias"]
 
 ALIAS, EXPERIMENT = "champion", "sparkdl"
 VERSION_TAG, DIGEST_TAG = "sparkdl_version", "sparkdl_sha256"
 
 
-def mirror(registry: Registry, uri: str) -> str | None:
+def sync_champion_alias(registry: Registry, uri: str) -> str | None:
     """Point MLflow's "champion" alias at the production version, uploading the model if necessary.
 
     Args:

@@ -18,7 +18,7 @@ from sparkdl._compat import check_format_version
 from sparkdl.credentials import redact_text
 from sparkdl.lake.registry.store import Registry
 from sparkdl.storage.files import NoFileError, list_folder
-from sparkdl.storage.records import jsonable, read_sealed, sealed
+from sparkdl.storage.records import encode_checksummed_json, jsonable, read_checksummed_json
 
 __all__ = ["RunRecord", "add_record", "all_records", "find_records"]
 
@@ -42,7 +42,7 @@ def find_records(registry: Registry, as_of: str) -> list[RunRecord]:
 def add_record(registry: Registry, record: Mapping[str, Any]) -> str:
     """Store the record of a finished run and return its path."""
     number = len(find_records(registry, record["as_of"])) + 1
-    text = sealed(jsonable({**record, "format_version": FORMAT_VERSION}))
+    text = encode_checksummed_json(jsonable({**record, "format_version": FORMAT_VERSION}))
     while not registry.files.create(path := _path(registry, f"{quote(record['as_of'], safe='')}-{number}.json"), text):
         number += 1
     return path
@@ -52,14 +52,14 @@ def all_records(registry: Registry, write: bool = False) -> list[RunRecord]:
     """Return the records of all runs by start time. With `write`, also update the cache file."""
     cache_path = posixpath.join(registry.root, CACHE)
     try:
-        records: dict[str, RunRecord] = read_sealed(registry.files, cache_path)
+        records: dict[str, RunRecord] = read_checksummed_json(registry.files, cache_path)
     except DAMAGED:
         records = {}
     names = _list_names(registry)
     missing = [name for name in names if name not in records]
     records = {name: _validate(records[name], name) for name in names if name in records} | _read(registry, missing)
     if write and missing:
-        registry.files.write_bytes(cache_path, sealed(records))
+        registry.files.write_bytes(cache_path, encode_checksummed_json(records))
     return sorted(records.values(), key=lambda record: str(record.get("began")))
 
 
@@ -78,7 +78,7 @@ def _read(registry: Registry, names: list[str]) -> dict[str, RunRecord]:
 
     def read(name: str) -> RunRecord | None:
         try:
-            return _validate(read_sealed(registry.files, _path(registry, name)), name)
+            return _validate(read_checksummed_json(registry.files, _path(registry, name)), name)
         except DAMAGED as e:
             log.warning("Skipping the corrupt run record %s: %s", name, e)
             return None

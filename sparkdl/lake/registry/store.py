@@ -18,13 +18,13 @@ from datetime import datetime, timezone
 from typing import Any, NamedTuple
 
 from sparkdl._compat import check_format_version
-from sparkdl.api._filesystem import files_at
+from sparkdl.api._filesystem import resolve_filesystem
 from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.storage.files import Files, NoFileError, list_folder
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.object_store import ObjectFiles
-from sparkdl.storage.records import read_sealed, sealed
+from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
 
 __all__ = ["Promotion", "Registry", "Version"]
 
@@ -112,7 +112,7 @@ class Registry:
         Returns:
             The registry in `path/name`.
         """
-        return cls(files_at(str(path)), str(path), name)
+        return cls(resolve_filesystem(str(path)), str(path), name)
 
     def lock(self) -> Lock:
         """Return the lock that a retraining run holds. Entering it raises ConfigError if another run has it."""
@@ -154,7 +154,7 @@ class Registry:
         """
         path = posixpath.join(version.folder, name)
         try:
-            return read_sealed(self.files, path)
+            return read_checksummed_json(self.files, path)
         except (OSError, *DAMAGED) as e:
             raise ModelFormatError(
                 f"version {version.name} is damaged: {path}: {e}. Roll back to another version: sparkdl "
@@ -199,7 +199,9 @@ class Registry:
             if (entry := index.get(name) or self._read_promotion(name))
         }
         if update_index and entries != index:
-            self.files.write_bytes(path, sealed({"format_version": FORMAT_VERSION, "promotions": entries}))
+            self.files.write_bytes(
+                path, encode_checksummed_json({"format_version": FORMAT_VERSION, "promotions": entries})
+            )
         return list(entries.values())
 
     def publish(self, write: Callable[[str], None], about: Mapping[str, Any]) -> Version:
@@ -220,7 +222,7 @@ class Registry:
         about = {**redact(about), "published": _now(), "format_version": FORMAT_VERSION}
         try:
             write(folder)
-            self.files.write_bytes(posixpath.join(folder, VERSION), sealed(about))
+            self.files.write_bytes(posixpath.join(folder, VERSION), encode_checksummed_json(about))
         except BaseException:
             with suppress(Exception):  # keep the original error; the next run removes any leftovers
                 self._remove(name)
@@ -249,7 +251,9 @@ class Registry:
             number = int(max(self._list_numbers("serving"), default="0")) + 1  # counts partly written entries too
             by = f"{lock.owner['user']} on {lock.owner['host'].partition(' ')[0]}"
             promotion = Promotion(version, _now(), by, reason)
-            record = sealed(promotion._asdict() | {"token": lock.owner["token"], "format_version": FORMAT_VERSION})
+            record = encode_checksummed_json(
+                promotion._asdict() | {"token": lock.owner["token"], "format_version": FORMAT_VERSION}
+            )
             path = self._path("serving", f"{number:06d}.json")
             self.files.create(path, record)
             # Read it back: a response may have been lost, or the lock may have expired while this process was paused.
@@ -329,7 +333,7 @@ class Registry:
             return None
 
     def _read_record(self, path: str) -> dict[str, Any]:
-        record = read_sealed(self.files, path)
+        record = read_checksummed_json(self.files, path)
         check_format_version(record, FORMAT_VERSION, path)
         return record
 

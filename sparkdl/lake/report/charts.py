@@ -11,7 +11,7 @@ from sparkdl._plotting import create_subplots, escape_label, save_figure
 from sparkdl.lake.report.rendering import render_template
 from sparkdl.lake.validation.distribution import HistogramComparison
 
-__all__ = ["Mark", "draw_bar_chart", "draw_drift", "draw_line_chart"]
+__all__ = ["ChartPoint", "draw_bar_chart", "draw_drift", "draw_line_chart"]
 
 
 STEP, HEIGHT, LEFT, BOTTOM, TOP = 14, 150, 24, 20, 10  # pixels; the left margin fits half a date label
@@ -21,7 +21,7 @@ LINES = 4  # approximate number of grid lines
 
 
 @dataclass(frozen=True)
-class Mark:
+class ChartPoint:
     """A data point: the run's index, its value, a CSS class, a tooltip and an optional error interval."""
 
     run: int
@@ -31,7 +31,7 @@ class Mark:
     interval: tuple[float, ...] | None = None
 
 
-def draw_line_chart(runs: Sequence[str], series: Sequence[Sequence[Mark]], title: str) -> str:
+def draw_line_chart(runs: Sequence[str], series: Sequence[Sequence[ChartPoint]], title: str) -> str:
     """Draw an SVG line chart with one x position per run. Return "" if there are no points."""
     every = [mark for each in series for mark in each]
     values = [v for mark in every for v in (mark.value, *(mark.interval or ()))]
@@ -40,7 +40,7 @@ def draw_line_chart(runs: Sequence[str], series: Sequence[Sequence[Mark]], title
     return _render_chart(runs, _Scale.from_values(values), title, series, ())
 
 
-def draw_bar_chart(runs: Sequence[str], points: Sequence[Mark], title: str) -> str:
+def draw_bar_chart(runs: Sequence[str], points: Sequence[ChartPoint], title: str) -> str:
     """Draw an SVG bar chart with one x position per run. Return "" if there are no bars."""
     if not points:
         return ""
@@ -77,7 +77,7 @@ class _Scale:
 
 
 def _render_chart(
-    runs: Sequence[str], scale: _Scale, title: str, lines: Sequence[Sequence[Mark]], bars: Sequence[Mark]
+    runs: Sequence[str], scale: _Scale, title: str, lines: Sequence[Sequence[ChartPoint]], bars: Sequence[ChartPoint]
 ) -> str:
     return render_template(
         "chart.svg.jinja",

@@ -8,9 +8,9 @@ from typing import Any
 
 from sparkdl.lake.registry.run_records import RunRecord, all_records
 from sparkdl.lake.registry.store import Promotion, Registry
-from sparkdl.lake.report.charts import Mark, draw_bar_chart, draw_line_chart
+from sparkdl.lake.report.charts import ChartPoint, draw_bar_chart, draw_line_chart
 from sparkdl.lake.report.rendering import render_template
-from sparkdl.train.callbacks.monitor import direction
+from sparkdl.train.callbacks.monitor import improvement_sign
 
 __all__ = ["render_page", "write_page"]
 
@@ -58,26 +58,28 @@ def write_page(registry: Registry) -> str:
     return path
 
 
-def _collect_scores(records: Sequence[RunRecord], metric: str) -> list[list[Mark]]:
+def _collect_scores(records: Sequence[RunRecord], metric: str) -> list[list[ChartPoint]]:
     """Build the production and candidate series of a metric, skipping runs that used another metric."""
-    old, new = list[Mark](), list[Mark]()
+    old, new = list[ChartPoint](), list[ChartPoint]()
     for i, record in enumerate(records):
         evaluation = record.get("evaluation") or {}
         if evaluation.get("metric") != metric:
             continue
         score, version = evaluation["score"], record.get("version", "")
         if isinstance(score["champion"], int | float):
-            old.append(Mark(i, score["champion"], "old", f"{record['as_of']}: {score['champion']:.4g}, production"))
+            old.append(
+                ChartPoint(i, score["champion"], "old", f"{record['as_of']}: {score['champion']:.4g}, production")
+            )
         if isinstance(score["challenger"], int | float):
             kind = "new" if record["decision"] == "promoted" else "kept"
             text, ends = f"{record['as_of']}: {score['challenger']:.4g}, {version}", None
             if evaluation["interval"]:  # the interval is of the difference between the two
-                ends = tuple(score["champion"] + direction(metric) * gain for gain in evaluation["interval"])
-            new.append(Mark(i, score["challenger"], kind, text, ends))
+                ends = tuple(score["champion"] + improvement_sign(metric) * gain for gain in evaluation["interval"])
+            new.append(ChartPoint(i, score["challenger"], kind, text, ends))
     return [old, new]
 
 
-def _collect_drift(records: Sequence[RunRecord]) -> list[Mark]:
+def _collect_drift(records: Sequence[RunRecord]) -> list[ChartPoint]:
     points = []
     for i, record in enumerate(records):
         drift: Mapping[str, Any] = (record.get("checks") or {}).get("drift") or {}
@@ -86,13 +88,13 @@ def _collect_drift(records: Sequence[RunRecord]) -> list[Mark]:
             name, value = max(numbers.items(), key=lambda item: item[1])
             checks = record["checks"]  # older records do not list the drifted columns
             warned = name in checks["drifted"] if "drifted" in checks else bool(checks["warnings"] or checks["stops"])
-            points.append(Mark(i, value, "high" if warned else "bar", f"{record['as_of']}: {name} {value:.2f}"))
+            points.append(ChartPoint(i, value, "high" if warned else "bar", f"{record['as_of']}: {name} {value:.2f}"))
     return points
 
 
-def _collect_row_counts(records: Sequence[RunRecord]) -> list[Mark]:
+def _collect_row_counts(records: Sequence[RunRecord]) -> list[ChartPoint]:
     return [
-        Mark(i, record["rows"], "bar", f"{record['as_of']}: {record['rows']:,}")
+        ChartPoint(i, record["rows"], "bar", f"{record['as_of']}: {record['rows']:,}")
         for i, record in enumerate(records)
         if record.get("rows")
     ]

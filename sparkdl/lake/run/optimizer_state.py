@@ -12,8 +12,8 @@ from sparkdl._compat import check_format_version
 from sparkdl._typing import Array
 from sparkdl.nn import Layout
 from sparkdl.storage.files import Files
-from sparkdl.storage.tensors import pack, read_metadata, under, unpack
-from sparkdl.train import Callback, Run, Task
+from sparkdl.storage.tensors import pack, read_metadata, select_prefix, unpack
+from sparkdl.train import Callback, FitSpec, TrainState
 
 __all__ = ["OptimizerState", "read_optimizer_state"]
 
@@ -38,11 +38,11 @@ class OptimizerState(Callback):
         self._before, self._final = before, dict[str, Array]()
         self._layout: Layout | None = None
 
-    def set_layout(self, task: Task) -> None:
+    def set_layout(self, task: FitSpec) -> None:
         """Record the model's parameter layout. Call this before training starts."""
         self._layout = task.model.layout
 
-    def begin(self, run: Run) -> None:
+    def begin(self, run: TrainState) -> None:
         """Copy the earlier optimizer state into the run, in place."""
         if self._before is None or run.step:
             return
@@ -54,9 +54,9 @@ class OptimizerState(Callback):
             if name in self._before:
                 slot[...] = self._before[name]
             else:
-                _copy_state(self._layout, slot, under(f"{name}/", self._before))
+                _copy_state(self._layout, slot, select_prefix(f"{name}/", self._before))
 
-    def end(self, run: Run) -> None:
+    def end(self, run: TrainState) -> None:
         """Capture the final optimizer state."""
         assert self._layout is not None
         for name, slot in run.opt_state.items():

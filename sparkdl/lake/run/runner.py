@@ -24,7 +24,7 @@ from sparkdl.lake.partitions.values import parse_value
 from sparkdl.lake.partitions.window import Window, plan_window
 from sparkdl.lake.promotion.gate import Verdict, evaluate_candidate
 from sparkdl.lake.promotion.scores import check_comparable
-from sparkdl.lake.registry.mlflow import mirror
+from sparkdl.lake.registry.mlflow import sync_champion_alias
 from sparkdl.lake.registry.run_records import RunRecord, add_record, find_records
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.report.page import write_page
@@ -32,7 +32,7 @@ from sparkdl.lake.run.phases import Phases
 from sparkdl.lake.run.warm_start import delete_checkpoints, train_candidate
 from sparkdl.storage.files import Files
 from sparkdl.storage.lock import Lock
-from sparkdl.storage.records import jsonable, sealed
+from sparkdl.storage.records import encode_checksummed_json, jsonable
 
 __all__ = ["CheckResults", "Lake", "RetrainResult", "RetrainRun"]
 
@@ -233,7 +233,7 @@ class RetrainRun:
         def write(folder: str) -> None:
             trained.write(self.registry.files, folder)
             for name, value in ((MANIFEST, manifest.to_json()), (STATISTICS, report.statistics)):
-                self.registry.files.write_bytes(posixpath.join(folder, name), sealed(jsonable(value)))
+                self.registry.files.write_bytes(posixpath.join(folder, name), encode_checksummed_json(jsonable(value)))
             report.write_report(self.registry.files, posixpath.join(folder, "report"))
 
         self.phases.begin("publish", "publishing")
@@ -298,7 +298,7 @@ class RetrainRun:
         for what, action in (
             ("prune old versions", lambda: self.registry.retire(settings.keep)),
             ("write the HTML report", lambda: write_page(self.registry)),
-            ("update MLflow", lambda: settings.mlflow and mirror(self.registry, settings.mlflow)),
+            ("update MLflow", lambda: settings.mlflow and sync_champion_alias(self.registry, settings.mlflow)),
         ):
             try:
                 action()

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from sparkdl.api import TrainedModel
-from sparkdl.api.training.from_config import checkpoint_plan, fit_config
+from sparkdl.api.training.from_config import build_checkpoint_config, fit_config
 from sparkdl.config import Config, to_dict
 from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
@@ -19,7 +19,7 @@ from sparkdl.lake.run.optimizer_state import OptimizerState, read_optimizer_stat
 from sparkdl.lake.run.phases import Phases
 from sparkdl.storage.files import Files, list_folder
 from sparkdl.storage.records import jsonable
-from sparkdl.train import INTERRUPTED, Task
+from sparkdl.train import INTERRUPTED, FitSpec
 
 __all__ = ["Candidate", "delete_checkpoints", "train_candidate"]
 
@@ -61,7 +61,7 @@ def train_candidate(
         )
         optimizer = OptimizerState(before)
 
-    def on_start(task: Task) -> None:
+    def on_start(task: FitSpec) -> None:
         phases.begin("train")
         if optimizer is not None:
             optimizer.set_layout(task)
@@ -73,7 +73,8 @@ def train_candidate(
             rows,
             weights=config.model.weights if start is None else start.model,
             checkpoints=replace(
-                checkpoint_plan(config, _prepare_checkpoint_folder(config, registry, start, manifest)), resume="auto"
+                build_checkpoint_config(config, _prepare_checkpoint_folder(config, registry, start, manifest)),
+                resume="auto",
             ),
             callbacks=[phases.progress, *([optimizer] if optimizer else [])],
             on_start=on_start,

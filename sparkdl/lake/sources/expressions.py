@@ -17,7 +17,7 @@ from pyspark.sql.types import (
 )
 
 from sparkdl.config.retraining import PartitionType
-from sparkdl.data.spark.columns import named_column
+from sparkdl.data.spark.columns import quote_column
 from sparkdl.lake.partitions.values import normalize_value
 from sparkdl.versions import is_variant, try_cast
 
@@ -47,7 +47,7 @@ def in_partitions(name: str, values: Collection[str], kind: PartitionType) -> Co
     if not values:
         return F.lit(False)
     if kind == "string":
-        return F.trim(named_column(name)).isin(*values)
+        return F.trim(quote_column(name)).isin(*values)
     # One SQL expression instead of `isin`, which calls the JVM once per value.
     column, listed = f"`{name.replace('`', '``')}`", ", ".join(_to_sql(value, kind) for value in values)
     if kind == "timestamp":  # compare wall-clock times, which is what the manifest holds
@@ -64,7 +64,7 @@ def content_hash(df: DataFrame, names: Iterable[str]) -> Column:
     """Hash the named columns to 64 bits. Widening a numeric type, or adding a column of nulls, keeps the hash."""
     types, parts = {field.name: field.dataType for field in df.schema}, []
     for name in names:
-        column, data_type = named_column(name), types.get(name)
+        column, data_type = quote_column(name), types.get(name)
         if data_type is None:
             continue
         parts.append(F.when(column.isNotNull(), F.lit(name)))  # xxhash64 skips nulls
@@ -88,7 +88,7 @@ def row_hash(df: DataFrame, rounded: bool = False) -> Column:
     parts = []
     for field in df.schema:
         if _is_hashable(field.dataType):
-            name = named_column(field.name)
+            name = quote_column(field.name)
             parts.append(name.cast("float") if rounded and isinstance(field.dataType, DoubleType) else name)
     return _hash(parts)
 
@@ -96,7 +96,7 @@ def row_hash(df: DataFrame, rounded: bool = False) -> Column:
 def unit_hash(df: DataFrame, names: Iterable[str], salt: str = "") -> Column:
     """Hash the named columns to a uniform number in [0, 1) that does not depend on their numeric types."""
     kinds = {field.name: field.dataType for field in df.schema}
-    parts = [named_column(n).cast("double") if isinstance(kinds[n], NumericType) else named_column(n) for n in names]
+    parts = [quote_column(n).cast("double") if isinstance(kinds[n], NumericType) else quote_column(n) for n in names]
     return F.pmod(_hash([*parts, F.lit(salt)]), F.lit(1 << 30)) / F.lit(float(1 << 30))
 
 

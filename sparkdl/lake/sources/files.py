@@ -15,7 +15,7 @@ from sparkdl.config.retraining import LakeConfig
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.io.hive_partitions import partition_types, partition_values
 from sparkdl.data.io.options import FORMAT_NAMES
-from sparkdl.data.spark.columns import named_column
+from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.files import read_files
 from sparkdl.data.spark.session import is_connect
 from sparkdl.errors import DataError
@@ -137,7 +137,7 @@ class FileSource:
             df = self._read_text(paths) if self.is_text else self._read_binary(paths)
         if not any(name in folders for folders, _ in self._list_files()):
             return df
-        return df.withColumn(name, cast_partition_column(named_column(name), df.schema[name].dataType, self._lake.type))
+        return df.withColumn(name, cast_partition_column(quote_column(name), df.schema[name].dataType, self._lake.type))
 
     def _read_text(self, paths: Sequence[str]) -> DataFrame:
         options, name = (

@@ -13,7 +13,7 @@ from pyspark.sql import functions as F
 
 from sparkdl.backends.spark.hadoop_fs import HadoopFiles
 from sparkdl.data.io.options import DELTA_LOG, NEVER_DATA
-from sparkdl.data.spark.errors import SPARK_ERRORS, readable
+from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.data.spark.session import is_connect
 from sparkdl.errors import DataError
 from sparkdl.lake.sources.base import LakeFile
@@ -52,7 +52,7 @@ def list_files(spark: SparkSession, path: str, *, format: str = "parquet") -> li
     except FileNotFoundError as e:
         raise DataError(f"{e.filename or path} does not exist. Check lake.path.") from e
     except LISTING_ERRORS as e:
-        raise DataError(f"Cannot list {path}: {readable(e)}") from e
+        raise DataError(f"Cannot list {path}: {summarize_error(e)}") from e
     if DELTA_LOG in folders:
         raise DataError(f'{path} is a Delta table, whose files include deleted rows. Set lake.format = "delta".')
     return sorted(file for file in files if _is_data(file.name, format))

@@ -11,11 +11,11 @@ from pyspark.errors import PySparkException
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from sparkdl.backends.spark.errors import readable_errors
+from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.data.schema import check_columns
-from sparkdl.data.spark.columns import named_column
-from sparkdl.data.spark.errors import readable
+from sparkdl.data.spark.columns import quote_column
+from sparkdl.data.spark.errors import summarize_error
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.values import normalize_value
@@ -75,10 +75,10 @@ class QuerySource:
         aggregation = df.groupBy(self._partition_value(df).cast("string").alias("value")).agg(
             F.count("*").alias("rows"),
             F.sum(row_hash(df, rounded=True).cast("decimal(38,0)")).alias("hashes"),
-            F.max(named_column(lake.partition).cast("string")).alias("raw_value"),
+            F.max(quote_column(lake.partition).cast("string")).alias("raw_value"),
         )
         partitions = []
-        with readable_errors():
+        with translate_spark_errors():
             summaries = aggregation.collect()
         for row in summaries:
             if row["value"] is not None:
@@ -128,7 +128,7 @@ class QuerySource:
                 parameters = {name: literal(v, lake.type) for name, v in bounds.items() if f":{name}" in sql}
                 df = self._spark.sql(escape_sql(self._spark, sql, bool(rows)), parameters or None, **rows)
         except PySparkException as e:
-            raise DataError(f"lake.{'table' if sql is None else 'sql'}: {readable(e)}") from e
+            raise DataError(f"lake.{'table' if sql is None else 'sql'}: {summarize_error(e)}") from e
         check_columns((lake.partition,), df.columns)
         return df.where(self._is_in_range(df, seen))
 
@@ -146,4 +146,4 @@ class QuerySource:
 
     def _partition_value(self, df: DataFrame) -> Column:
         name = self._lake.partition
-        return cast_partition_column(named_column(name), df.schema[name].dataType, self._lake.type)
+        return cast_partition_column(quote_column(name), df.schema[name].dataType, self._lake.type)

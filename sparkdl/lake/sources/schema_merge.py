@@ -11,9 +11,9 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import DataType, StructField, StructType
 
-from sparkdl.data.io.arrow import wider
-from sparkdl.data.spark.columns import named_column
-from sparkdl.data.spark.errors import SPARK_ERRORS, readable
+from sparkdl.data.io.arrow import find_common_type
+from sparkdl.data.spark.columns import quote_column
+from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.errors import DataError
 from sparkdl.versions import from_arrow_type, to_arrow_schema
 
@@ -46,7 +46,7 @@ def group_by_schema(files: Sequence[str], infer: Inference) -> list[SchemaGroup]
         return [SchemaGroup(tuple(files), infer(files))]
     except SPARK_ERRORS as e:
         if MERGE_ERROR not in str(e) or len(files) < 2:
-            raise DataError(readable(e)) from e
+            raise DataError(summarize_error(e)) from e
     middle, groups = len(files) // 2, dict[str, SchemaGroup]()
     for group in (*group_by_schema(files[:middle], infer), *group_by_schema(files[middle:], infer)):
         same = groups.get(group.schema.json(), SchemaGroup((), group.schema))
@@ -91,9 +91,9 @@ def _conform(df: DataFrame, schema: StructType, types: dict[str, DataType | None
             columns.append(F.lit(None).cast(data_type).alias(name))
         else:
             columns.append(
-                named_column(name) if file_types[name] == data_type else named_column(name).cast(data_type).alias(name)
+                quote_column(name) if file_types[name] == data_type else quote_column(name).cast(data_type).alias(name)
             )
-    return df.select(*columns, *(named_column(name) for name in df.columns if name not in file_types))
+    return df.select(*columns, *(quote_column(name) for name in df.columns if name not in file_types))
 
 
 def _find_common_type(a: DataType, b: DataType) -> DataType | None:
@@ -103,7 +103,7 @@ def _find_common_type(a: DataType, b: DataType) -> DataType | None:
         one, other = (to_arrow_schema(StructType([StructField("", k)])).field(0).type for k in (a, b))
     except PySparkException:
         return None
-    both = wider(one, other)
+    both = find_common_type(one, other)
     return None if both is None else from_arrow_type(both)
 
 

@@ -17,8 +17,8 @@ from pyspark.sql.types import StructField, StructType, TimestampNTZType, Timesta
 
 from sparkdl.config.retraining import LakeConfig, PartitionType
 from sparkdl.credentials import redact, redact_text
-from sparkdl.data.spark.columns import named_column
-from sparkdl.data.spark.session import parallelism, use_own_python
+from sparkdl.data.spark.columns import quote_column
+from sparkdl.data.spark.session import parallelism, use_driver_python
 from sparkdl.errors import DataError, SparkdlError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.sources.base import LakeFile, group_by_partition, sum_rows, summarize_partition
@@ -71,7 +71,7 @@ class SnapshotSource:
         self._spark, self._lake, self._open = spark, lake, open_at
         self._name = str(redact(lake.path or lake.table))
         self._snapshots: dict[str, Snapshot] = {}
-        use_own_python(spark)
+        use_driver_python(spark)
 
     def manifest(self, until: str) -> Manifest:
         lake, snapshot = self._lake, self._get_snapshot(None)
@@ -131,7 +131,7 @@ class SnapshotSource:
         name = self._lake.partition
         if name not in schema.names:
             return df
-        return df.withColumn(name, cast_partition_column(named_column(name), schema[name].dataType, self._lake.type))
+        return df.withColumn(name, cast_partition_column(quote_column(name), schema[name].dataType, self._lake.type))
 
 
 def _run_scans(

@@ -108,7 +108,7 @@ def check_rows(
     rows = {value: seen.rows.get(value, 0) for value in fresh}
     compared = {name: _compare_histograms(old.columns[name], d) for name, d in now.items() if name in old.columns}
     drift = {name: c.stability for name, c in compared.items() if c is not None}
-    measurements = [*_measure_row_counts(rows, seen.copies, old.partitions, config)]
+    measurements = [*_measure_row_counts(rows, seen.duplicate_fraction, old.partitions, config)]
     for name, d in now.items():
         measurements += _measure_column(name, seen, d, old.columns.get(name), config)
     labels = label if isinstance(label, tuple) else (label,)

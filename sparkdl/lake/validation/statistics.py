@@ -18,8 +18,8 @@ from pyspark.sql import functions as F
 
 from sparkdl._compat import check_format_version
 from sparkdl.data import Category, DataSpec, Text
-from sparkdl.data.spark.columns import named_column
-from sparkdl.data.spark.errors import SPARK_ERRORS, spooling_error
+from sparkdl.data.spark.columns import quote_column
+from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.data.spark.materialize import freeze_modules
 from sparkdl.data.spark.sampling import detect_kinds
 from sparkdl.data.spark.session import parallelism
@@ -115,7 +115,7 @@ class DataProfile:
         return new
 
     @property
-    def copies(self) -> float:
+    def duplicate_fraction(self) -> float:
         """Estimated fraction of rows that duplicate another row."""
         return 1.0 - len(np.unique(self.sample.h)) / max(1, len(self.sample.h))
 
@@ -212,11 +212,11 @@ def profile_rows(df: DataFrame, partition: str, kinds: ColumnGroups, missing: It
     texts, empty = {name for name, kind in df.dtypes if kind == "string"}, list(missing)
 
     def clean(name: str) -> Column:
-        text = F.trim(named_column(name))
-        return F.when(~text.isin(empty), text) if name in texts else named_column(name)
+        text = F.trim(quote_column(name))
+        return F.when(~text.isin(empty), text) if name in texts else quote_column(name)
 
     columns = [
-        named_column(partition).cast("string"),
+        quote_column(partition).cast("string"),
         row_hash(df),
         *(try_cast(clean(name), "double") for name in kinds.numbers),
         *(clean(name).cast("string") for name in kinds.categories),
@@ -232,7 +232,7 @@ def profile_rows(df: DataFrame, partition: str, kinds: ColumnGroups, missing: It
     try:
         results = profiles.collect()
     except SPARK_ERRORS as e:
-        raise spooling_error(e) from e
+        raise convert_ingest_error(e) from e
     return merge_profiles(kinds, (row["profile"] for row in results))
 
 

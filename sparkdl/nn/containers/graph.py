@@ -16,7 +16,7 @@ from sparkdl.fields import check_choice
 from sparkdl.inputs import Input
 from sparkdl.nn.containers.sequential import Child, Container, run_backward, run_forward
 from sparkdl.nn.cost import Cost, dot_product_cost, reduction_depth
-from sparkdl.nn.gradients import wanted
+from sparkdl.nn.gradients import needs_gradient
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params
 
 __all__ = ["MERGES", "Graph", "Merge", "Node", "merge", "merge_cost", "merge_grad", "merged_shape"]
@@ -209,9 +209,9 @@ class Graph(Container):
         """Return the cost of the merges. Their depth is counted in `cost`, along each path."""
         shapes, total = self._infer_shapes(in_shape), Cost()
         for node in self.nodes:
-            total = total.beside(merge_cost(node.merge, [shapes[name] for name in node.inputs]))
+            total = total.in_parallel_with(merge_cost(node.merge, [shapes[name] for name in node.inputs]))
         if len(self.outputs) > 1:
-            total = total.beside(Cost(moved=2 * math.prod(self.out_shape(in_shape))))
+            total = total.in_parallel_with(Cost(moved=2 * math.prod(self.out_shape(in_shape))))
         return replace(total, depth=0)
 
     def cost(self, in_shape: Shape) -> Cost:
@@ -224,7 +224,7 @@ class Graph(Container):
             if owner := _find_owner(node):
                 cost = layers[owner].cost(merged_shape(node.merge, inputs))
                 depths[node.name] += cost.depth
-                total = total.beside(replace(cost, parameters=cost.parameters * (owner == node.name)))
+                total = total.in_parallel_with(replace(cost, parameters=cost.parameters * (owner == node.name)))
         return replace(total, depth=max(depths[name] for name in self.outputs))
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _Cache]:
@@ -274,7 +274,7 @@ class Graph(Container):
         """Return whether each value needs a gradient, for the graph's input or for a trainable layer upstream."""
         needs_grad = dict.fromkeys(self._input_names(), dx)
         for node in self.nodes:
-            needs_grad[node.name] = wanted(g.get(_find_owner(node) or "", {})) or any(
+            needs_grad[node.name] = needs_gradient(g.get(_find_owner(node) or "", {})) or any(
                 needs_grad[name] for name in node.inputs
             )
         return needs_grad

@@ -19,8 +19,8 @@ from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidTypeError, InvalidValueError
 from sparkdl.nn.containers._fusion import NEW_OUTPUT_LAYERS, fuse_layers
 from sparkdl.nn.cost import Cost
-from sparkdl.nn.gradients import wanted, zero_untouched
-from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec, kind_of
+from sparkdl.nn.gradients import needs_gradient, zero_untouched
+from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec, config_name_of
 from sparkdl.nn.layers.normalization import BatchNorm
 
 __all__ = [
@@ -110,7 +110,11 @@ class Chain:
         """Run the backward passes in reverse order, accumulating into `g`. Return the input gradient."""
         named = self.named
         # If dx is not needed, stop at the first trainable layer and skip its input gradient too.
-        first = 0 if ctx.dx else next((i for i, (name, _) in enumerate(named) if wanted(g.get(name, {}))), len(named))
+        first = (
+            0
+            if ctx.dx
+            else next((i for i, (name, _) in enumerate(named) if needs_gradient(g.get(name, {}))), len(named))
+        )
         for i in reversed(range(first, len(named))):
             name, layer = named[i]
             inner = ctx.child(name, ctx.dx or i > first)
@@ -291,7 +295,7 @@ def _parallel_cost(container: Container, in_shape: Shape) -> Cost:
     """Return the cost of running the sublayers in parallel, plus the container's own cost."""
     total = Cost()
     for _, layer, shape in container.children(in_shape):
-        total = total.beside(layer.cost(shape))
+        total = total.in_parallel_with(layer.cost(shape))
     return total.then(container.own_cost(in_shape))
 
 
@@ -317,4 +321,4 @@ def _validate_layers(owner: Layer, layers: Any) -> tuple[Layer, ...]:
 
 def named_layers(layers: Sequence[Layer]) -> list[tuple[str, Layer]]:
     """Pair each layer with its name in a container, such as `conv2d_0` or `relu_1`."""
-    return [(f"{kind_of(type(layer))}_{i}", layer) for i, layer in enumerate(layers)]
+    return [(f"{config_name_of(type(layer))}_{i}", layer) for i, layer in enumerate(layers)]

@@ -9,7 +9,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.ops.pad import source
+from sparkdl.ops.pad import padding_indices
 from sparkdl.ops.window import Padding, Pads, Pair, Window, pair, resolve_padding
 
 PairLike = int | Pair
@@ -35,7 +35,7 @@ def as_image(layer: str, in_shape: Shape) -> Shape:
     return (1, *in_shape)
 
 
-def side_padding(padding: SidePadding) -> Padding:
+def to_2d_padding(padding: SidePadding) -> Padding:
     """Convert 1D padding ("same", "valid", p or (left, right)) to the 2D padding of a one-row image."""
     if isinstance(padding, str):
         return padding
@@ -47,7 +47,7 @@ def check_padding_fits(layer: str, in_shape: Shape, pads: Pads, mode: str) -> No
     """Raise ValueError if images (H, W, C) are too small for reflect, replicate or circular padding."""
     try:
         for size, sides in zip(in_shape, pads, strict=False):
-            source(size, sides, mode)
+            padding_indices(size, sides, mode)
     except ValueError as e:
         raise InvalidValueError(f"{layer}: {e}.") from None
 
@@ -87,12 +87,12 @@ def out_size(layer: str, in_shape: Shape, win: Window) -> Pair:
     return size
 
 
-def counted(x: Array, mask_value: float | None) -> Array | None:
+def find_unmasked(x: Array, mask_value: float | None) -> Array | None:
     """Return a mask (N, T) that is False where a whole step of x (N, T, D) equals `mask_value`, if one is set."""
     keep: Array | None = None if mask_value is None else (x != mask_value).any(axis=2)
     return keep
 
 
-def marked(y: Array, keep: Array | None, mask_value: Any) -> Array:
+def fill_masked(y: Array, keep: Array | None, mask_value: Any) -> Array:
     """Return y (N, T, D) with `mask_value` at the steps where `keep` is False."""
     return y if keep is None else np.where(keep[:, :, None], y, y.dtype.type(mask_value))

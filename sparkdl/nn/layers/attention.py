@@ -15,7 +15,7 @@ from sparkdl.nn.cost import Cost, dot_product_cost, reduction_depth
 from sparkdl.nn.gradients import add_product, get_accumulator
 from sparkdl.nn.initializers import GlorotUniform, PerBlock, RandomNormal, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
-from sparkdl.nn.layers._window import check_sequence, counted, marked
+from sparkdl.nn.layers._window import check_sequence, fill_masked, find_unmasked
 from sparkdl.ops.attention import attention, attention_grad
 from sparkdl.ops.int8 import product
 from sparkdl.ops.matmul import matmul
@@ -83,9 +83,9 @@ class MultiHeadAttention(Layer):
         return add_memory_cost(self, in_shape, outer.then(Cost(moved=between)))
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _Cache]:
-        keep = counted(x, self.mask_value)
+        keep = find_unmasked(x, self.mask_value)
         y, cache = self.attend(p, x, keep, ctx)
-        return marked(y, keep, self.mask_value), cache
+        return fill_masked(y, keep, self.mask_value), cache
 
     def attend(self, p: Params, x: Array, keep: Array | None, ctx: Ctx | None = None) -> tuple[Array, _Cache]:
         """Run the forward pass with an explicit mask `keep` (N, T), which is False at padding.
@@ -107,7 +107,7 @@ class MultiHeadAttention(Layer):
         x, qkv, P, joined, keep = cache
         n, t, d = dy.shape
         inner = (n, t, joined.shape[1])
-        drows = marked(dy, keep, 0).reshape(n * t, d)
+        drows = fill_masked(dy, keep, 0).reshape(n * t, d)
         add_product(get_accumulator(g, "Wo"), joined.T, drows)
         dqkv = np.empty((n * t, 3 * inner[2]), x.dtype)
         dheads, (dq, dk, dv) = self._heads(matmul(drows, p["Wo"].T), inner)[0], self._heads(dqkv, inner)
@@ -170,11 +170,11 @@ class PositionalEncoding(Layer):
         P = p["P"] if self.learned else sinusoids(x.shape[1], x.shape[2]).astype(x.dtype)
         if P.shape != x.shape[1:]:
             raise InvalidValueError(f"PositionalEncoding learned positions for {P.shape}; got x of shape {x.shape}.")
-        keep = counted(x, self.mask_value)
-        return marked(x + P, keep, self.mask_value), keep
+        keep = find_unmasked(x, self.mask_value)
+        return fill_masked(x + P, keep, self.mask_value), keep
 
     def backward(self, p: Params, cache: Array | None, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        dx = marked(dy, cache, 0)
+        dx = fill_masked(dy, cache, 0)
         if self.learned:
             g["P"] += dx.sum(axis=0)
         return dx

@@ -11,11 +11,11 @@ from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_choice, check_positive
 from sparkdl.nn.cost import Cost, dot_product_cost, reduction_depth
-from sparkdl.nn.gradients import add, add_product, get_accumulator, wanted
+from sparkdl.nn.gradients import add, add_product, get_accumulator, needs_gradient
 from sparkdl.nn.initializers import HeNormal, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.layers._window import NO_PADDING, PairLike, check_image, check_padding_fits, image_window, out_size
-from sparkdl.ops.algorithms import ALGORITHM_CHOICES, Algorithm, Problem, choose, choose_name
+from sparkdl.ops.algorithms import ALGORITHM_CHOICES, Algorithm, ConvProblem, choose, choose_name
 from sparkdl.ops.conv_transpose import conv2d_transpose, conv2d_transpose_grad_data, conv2d_transpose_grad_weights
 from sparkdl.ops.norm import channel_sum
 from sparkdl.ops.pad import MODES, PaddingMode, pad2d, pad2d_grad
@@ -109,7 +109,7 @@ class Conv2D(Layer):
         algorithm = self._algorithm(x, win)
         if _is_pointwise(win) and self.groups == 1:
             add_product(get_accumulator(g, "W"), x.reshape(-1, x.shape[3]).T, dy.reshape(-1, self.filters))
-        elif wanted(g, "W"):
+        elif needs_gradient(g, "W"):
             add(get_accumulator(g, "W"), algorithm.grad_weights(x, dy, win, self.groups))
         if self.bias:
             add(get_accumulator(g, "b"), channel_sum(dy))
@@ -124,11 +124,11 @@ class Conv2D(Layer):
 
     def settled(self, shape: Shape, dtype: str) -> Conv2D:
         """Return a copy that always uses the algorithm chosen for `shape` (N, H, W, C), at any batch size."""
-        problem = Problem(tuple(shape), self.filters, self._window(shape[1:]), self.groups, dtype)
+        problem = ConvProblem(tuple(shape), self.filters, self._window(shape[1:]), self.groups, dtype)
         return replace(self, algorithm=choose_name(self.algorithm, problem))
 
     def _algorithm(self, x: Array, win: Window) -> Algorithm:
-        return choose(self.algorithm, Problem(x.shape, self.filters, win, self.groups, x.dtype.str))
+        return choose(self.algorithm, ConvProblem(x.shape, self.filters, win, self.groups, x.dtype.str))
 
     def _window(self, in_shape: Shape) -> Window:
         win = image_window("Conv2D", in_shape, self.kernel, self.stride, self.padding, self.dilation)

@@ -11,7 +11,7 @@ from sparkdl.fields import check_positive
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.initializers import HeNormal
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec
-from sparkdl.nn.layers._window import SidePadding, as_image, side_padding
+from sparkdl.nn.layers._window import SidePadding, as_image, to_2d_padding
 from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
 from sparkdl.nn.layers.pooling import AvgPool2D, MaxPool2D
 from sparkdl.ops.pad import PaddingMode
@@ -82,7 +82,7 @@ class Conv1D(Layer):
     def _layer2d(self) -> Conv2D:
         padding: Padding = (0, 0), (self.dilation * (self.kernel - 1), 0)
         if self.padding != "causal":
-            padding = side_padding(self.padding)
+            padding = to_2d_padding(self.padding)
         return Conv2D(
             self.filters,
             (1, self.kernel),
@@ -160,7 +160,7 @@ class Conv1DTranspose(Layer):
             self.filters,
             (1, self.kernel),
             (1, self.stride),
-            side_padding(self.padding),
+            to_2d_padding(self.padding),
             (0, self.output_padding),
             (1, self.dilation),
             self.groups,
@@ -256,7 +256,7 @@ class AvgPool1D(Layer):
 
 def _pool_options(layer: MaxPool1D | AvgPool1D) -> tuple[Pair, Pair, Padding]:
     """Return the size, stride and padding of the equivalent 2D pooling layer."""
-    return (1, layer.size), (1, layer.size if layer.stride is None else layer.stride), side_padding(layer.padding)
+    return (1, layer.size), (1, layer.size if layer.stride is None else layer.stride), to_2d_padding(layer.padding)
 
 
 def _check_pool(layer: MaxPool1D | AvgPool1D) -> None:

@@ -13,7 +13,7 @@ from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
 from sparkdl.nn.cost import Cost, dot_product_cost
-from sparkdl.nn.gradients import add, get_accumulator, wanted
+from sparkdl.nn.gradients import add, get_accumulator, needs_gradient
 from sparkdl.nn.initializers import HeNormal, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.layers._window import image_window
@@ -110,7 +110,7 @@ class Conv3D(Layer):
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
         x, dy, windows = cache, np.ascontiguousarray(dy), self._windows(cache.shape[1:])
-        if wanted(g, "W"):
+        if needs_gradient(g, "W"):
             add(get_accumulator(g, "W"), conv3d_grad_weights(x, dy, *windows, self.groups))
         if self.bias:
             add(get_accumulator(g, "b"), channel_sum(dy))

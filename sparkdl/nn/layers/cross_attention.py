@@ -14,7 +14,7 @@ from sparkdl.nn.cost import Cost, dot_product_cost
 from sparkdl.nn.gradients import add_product, get_accumulator
 from sparkdl.nn.initializers import GlorotUniform, PerBlock, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
-from sparkdl.nn.layers._window import check_sequence, counted, marked
+from sparkdl.nn.layers._window import check_sequence, fill_masked, find_unmasked
 from sparkdl.nn.layers.attention import attention_cost, split_heads
 from sparkdl.ops.attention import attention, attention_grad
 from sparkdl.ops.int8 import product
@@ -80,7 +80,9 @@ class CrossAttention(Layer):
     def cost(self, in_shape: Shape) -> Cost:
         """Count the projections and the attention, including masked steps."""
         (t, d), keys = self.out_shape(in_shape), in_shape[0] - self.queries
-        projections = dot_product_cost(t * d, d, self.bias).beside(dot_product_cost(2 * keys * d, d, self.bias))
+        projections = dot_product_cost(t * d, d, self.bias).in_parallel_with(
+            dot_product_cost(2 * keys * d, d, self.bias)
+        )
         inner = attention_cost(self.heads, t, keys, d).then(dot_product_cost(t * d, d, self.bias))
         between = 2 * (2 * t + 2 * keys) * d + 4 * self.heads * t * keys
         return add_memory_cost(self, in_shape, projections.then(inner).then(Cost(moved=between)))
@@ -89,7 +91,7 @@ class CrossAttention(Layer):
         if x.ndim != 3 or x.shape[2] != len(p["Wo"]):
             raise InvalidValueError(f"CrossAttention expects x of shape (N, T, {len(p['Wo'])}); got {x.shape}.")
         t, _ = self.out_shape(x.shape[1:])
-        mask = counted(x, self.mask_value)
+        mask = find_unmasked(x, self.mask_value)
         query_mask, key_mask = (None, None) if mask is None else (mask[:, :t], mask[:, t:])
         query_input, context = (np.ascontiguousarray(part, p["W"].dtype) for part in (x[:, :t], x[:, t:]))
         q, kv = (
@@ -100,11 +102,11 @@ class CrossAttention(Layer):
         (query_heads, out), (k, v) = self._heads(query_input, q, joined), self._heads(context, kv)
         P = attention(query_heads, k, v, key_mask, False, out)
         y = product(joined, p["Wo"], p.get("bo")).reshape(query_input.shape)
-        return marked(y, query_mask, self.mask_value), _Cache(query_input, context, q, kv, P, joined, query_mask)
+        return fill_masked(y, query_mask, self.mask_value), _Cache(query_input, context, q, kv, P, joined, query_mask)
 
     def backward(self, p: Params, cache: _Cache, dy: Array, g: Grads, ctx: Ctx) -> Array:
         query_input, context, q, kv, P, joined, query_mask = cache
-        drows = _flatten_steps(marked(dy, query_mask, 0))
+        drows = _flatten_steps(fill_masked(dy, query_mask, 0))
         dq, dkv = np.empty_like(q), np.empty_like(kv)
         query_heads, dout, d_query = self._heads(query_input, q, matmul(drows, p["Wo"].T), dq)
         k, v, dk, dv = self._heads(context, kv, dkv)

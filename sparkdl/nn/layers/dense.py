@@ -11,7 +11,7 @@ from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
 from sparkdl.nn.cost import Cost, dot_product_cost
-from sparkdl.nn.gradients import add, add_product, get_accumulator, wanted
+from sparkdl.nn.gradients import add, add_product, get_accumulator, needs_gradient
 from sparkdl.nn.initializers import GlorotUniform, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.ops.int8 import product
@@ -74,7 +74,9 @@ class Dense(Layer):
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
         x, dy = cache, _rows(dy)
-        if wanted(g, "W") and not ((outer := ctx.exchange.outer) and outer(get_accumulator(g, "W"), _rows(x), dy)):
+        if needs_gradient(g, "W") and not (
+            (outer := ctx.exchange.outer) and outer(get_accumulator(g, "W"), _rows(x), dy)
+        ):
             add_product(get_accumulator(g, "W"), _rows(x).T, dy)
         if self.bias:
             add(get_accumulator(g, "b"), dy.sum(axis=0))

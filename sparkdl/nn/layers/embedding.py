@@ -12,7 +12,7 @@ from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
 from sparkdl.nn.cost import Cost
-from sparkdl.nn.gradients import wanted
+from sparkdl.nn.gradients import needs_gradient
 from sparkdl.nn.initializers import RandomNormal
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec
 from sparkdl.ops.embedding import embed, embed_grad
@@ -67,7 +67,7 @@ class Embedding(Layer):
         if self.padding_idx is not None:
             kept = indices != self.padding_idx
             indices, drows = indices[kept], drows[kept]
-        if wanted(g, "E"):
+        if needs_gradient(g, "E"):
             embed_grad(g["E"], indices, drows)
         return np.broadcast_to(np.zeros((), dy.dtype), cache.shape)
 

@@ -12,7 +12,7 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, FRACTION, check_fields
 from sparkdl.inputs import Bags
 from sparkdl.nn.cost import Cost
-from sparkdl.nn.gradients import wanted
+from sparkdl.nn.gradients import needs_gradient
 from sparkdl.nn.initializers import RandomNormal
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec
 from sparkdl.nn.layers.dropout import draw_dropout_mask
@@ -65,7 +65,7 @@ class EmbeddingBag(Layer):
         return sum_bags(table, *bags), bags
 
     def backward(self, p: Params, cache: Bags, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        if wanted(g, "E"):
+        if needs_gradient(g, "E"):
             sum_bags_grad(g["E"], *cache, dy.astype(cache.weights.dtype, copy=False))
         return np.zeros((len(dy), 1), dy.dtype)
 

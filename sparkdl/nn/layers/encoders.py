@@ -13,7 +13,7 @@ from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
 from sparkdl.nn.containers.sequential import Child, Container, run_backward, run_forward
-from sparkdl.nn.gradients import add, get_accumulator, wanted
+from sparkdl.nn.gradients import add, get_accumulator, needs_gradient
 from sparkdl.nn.initializers import RandomNormal
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec
 from sparkdl.nn.layers.dense import Dense
@@ -76,9 +76,9 @@ class TextEncoder(PackedTransformer):
         return h
 
     def _embed_grad(self, p: Params, x: Array, dh: Array, g: Grads, ctx: Ctx) -> None:
-        if wanted(g["tokens"], "E"):
+        if needs_gradient(g["tokens"], "E"):
             embed_grad(g["tokens"]["E"], x[x != 0].astype(np.intp), dh)
-        if wanted(g, "positions"):
+        if needs_gradient(g, "positions"):
             embed_grad(g["positions"], self._list_positions(x), dh)
         if self.token_types:
             g["types"][0] += dh.sum(axis=0)

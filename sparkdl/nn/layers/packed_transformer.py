@@ -17,7 +17,7 @@ from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_choice, check_positive
 from sparkdl.nn.cost import Cost, dot_product_cost
-from sparkdl.nn.gradients import add_product, get_accumulator, wanted
+from sparkdl.nn.gradients import add_product, get_accumulator, needs_gradient
 from sparkdl.nn.initializers import LecunUniform, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.layers.activation import GELU, ReLU
@@ -242,7 +242,7 @@ class _Pass:
 
     def _project_grad(self, p: Params, dy: Array, g: Grads) -> Array:
         adapter = self.tape.pop() if self.net.lora_rank else None
-        dx = self._apply_grad(Dense(len(p["b"]), bias=wanted(g, "b")), p, dy, g)
+        dx = self._apply_grad(Dense(len(p["b"]), bias=needs_gradient(g, "b")), p, dy, g)
         if adapter is not None:
             x, low = adapter
             dlow = LORA_SCALE * matmul(dy, p["lora_B"].T)

@@ -12,7 +12,7 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
 from sparkdl.nn.cost import Cost, reduction_depth
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params, add_memory_cost
-from sparkdl.nn.layers._window import PairLike, as_image, check_image, counted, image_window, out_size
+from sparkdl.nn.layers._window import PairLike, as_image, check_image, find_unmasked, image_window, out_size
 from sparkdl.ops.adaptive import adaptive_avg, adaptive_avg_grad, adaptive_max, adaptive_max_grad, bounds
 from sparkdl.ops.pool import avg_pool, avg_pool_grad, coverage, largest, max_pool, max_pool_grad
 from sparkdl.ops.window import Padding, Pads, Pair, Window, pair
@@ -153,7 +153,7 @@ class GlobalAvgPool(Layer):
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Shape, Array | None]]:
         self.out_shape(x.shape[1:])
-        keep = counted(x, self.mask_value)
+        keep = find_unmasked(x, self.mask_value)
         if keep is None:
             return x.mean(axis=tuple(range(1, x.ndim - 1))), (x.shape, None)
         weights = keep / np.maximum(keep.sum(axis=1, keepdims=True), 1).astype(x.dtype)

@@ -20,10 +20,10 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
 from sparkdl.limits import MAX_BLOCKS, check_limit
 from sparkdl.nn.cost import Cost, dot_product_cost
-from sparkdl.nn.gradients import add_product, get_accumulator, wanted
+from sparkdl.nn.gradients import add_product, get_accumulator, needs_gradient
 from sparkdl.nn.initializers import GlorotUniform, Orthogonal, PerBlock, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
-from sparkdl.nn.layers._window import check_sequence, counted
+from sparkdl.nn.layers._window import check_sequence, find_unmasked
 from sparkdl.nn.layers.dropout import Dropout, draw_dropout_mask
 from sparkdl.ops.dropout import drop
 from sparkdl.ops.matmul import add_matmul, matmul
@@ -144,7 +144,7 @@ class GRUCell(Cell):
     def cost(self, width: int) -> Cost:
         h = self.units
         of_input, of_state = (dot_product_cost(h, n, self.bias) for n in (width, h))
-        gates = dot_product_cost(2 * h, width + h, self.bias).beside(of_input).beside(of_state)
+        gates = dot_product_cost(2 * h, width + h, self.bias).in_parallel_with(of_input).in_parallel_with(of_state)
         return gates.then(Cost(work=8 * h, depth=7))  # r, z, n; r q and a sum; n + z (h - n)
 
     def biases(self) -> dict[str, ParamSpec]:
@@ -161,7 +161,7 @@ class GRUCell(Cell):
         x, gates, h, q = cache
         dG, dq, dh = gru_grad(gates, p["U"], h, q, dy, dstate[0], keep)
         before, after = _flatten_steps(h[:-1]).T, 2 * self.units
-        if wanted(g, "U"):
+        if needs_gradient(g, "U"):
             add_matmul(before, _flatten_steps(dG)[:, :after], g["U"][:, :after])
             add_matmul(before, _flatten_steps(dq), g["U"][:, after:])
         if self.bias:
@@ -289,7 +289,7 @@ class _Recurrent(Layer):
         steps, total, depths = in_shape[0], Cost(), list[int]()
         for layer in range(self.layers):
             step = self._cell.cost(self._width if layer else in_shape[1])
-            total = total.beside(step.times(steps * (1 + self.bidirectional)))
+            total = total.in_parallel_with(step.times(steps * (1 + self.bidirectional)))
             depths.append(step.depth)
         depth = steps * sum(depths) if self.bidirectional else sum(depths) + (steps - 1) * max(depths)
         between = 2 * (self.layers - 1) * steps * self._width
@@ -301,7 +301,7 @@ class _Recurrent(Layer):
             raise InvalidValueError(f"{type(self).__name__} expects x of shape (N, T, {len(W)}); got {x.shape}.")
         self.out_shape(x.shape[1:])
         seq = np.ascontiguousarray(x.transpose(1, 0, 2), W.dtype)
-        mask = counted(seq, self.mask_value)
+        mask = find_unmasked(seq, self.mask_value)
         keep = None if mask is None else mask[:, :, None]
         caches, last = [], []
         groups, between = self._groups(), (*seq.shape[:2], self._width)

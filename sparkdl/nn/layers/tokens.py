@@ -106,7 +106,7 @@ class FeatureTokens(Layer):
         tokens = math.prod(self.out_shape(in_shape))
         others = len(self._columns[1])
         work = dot_product_cost(self.dim, others, bias=True) if others else Cost()
-        return add_memory_cost(self, in_shape, work.beside(Cost(work=2 * tokens, depth=1)))
+        return add_memory_cost(self, in_shape, work.in_parallel_with(Cost(work=2 * tokens, depth=1)))
 
     @cached_property
     def _is_embedded(self) -> Array:

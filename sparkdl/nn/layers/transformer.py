@@ -13,7 +13,7 @@ from sparkdl.fields import check_positive
 from sparkdl.nn.containers.sequential import Child, Container, Sequential, run_backward, run_forward
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params
-from sparkdl.nn.layers._window import check_sequence, counted, marked
+from sparkdl.nn.layers._window import check_sequence, fill_masked, find_unmasked
 from sparkdl.nn.layers.activation import GELU
 from sparkdl.nn.layers.attention import MultiHeadAttention
 from sparkdl.nn.layers.dense import Dense
@@ -85,7 +85,7 @@ class TransformerBlock(Container):
         self, parts: Mapping[str, Any], p: Params, x: Array, ctx: Ctx
     ) -> tuple[Array, tuple[Array | None, dict[str, Any]]]:
         """Run the forward pass with the sublayers `parts`, such as tensor-parallel shards."""
-        caches, keep = dict[str, Any](), counted(x, self.mask_value)
+        caches, keep = dict[str, Any](), find_unmasked(x, self.mask_value)
 
         def run(name: str, x: Array) -> Array:
             y: Array
@@ -101,7 +101,7 @@ class TransformerBlock(Container):
                 x = x + run(drop, run(body, run(norm, x)))
             else:
                 x = run(norm, x + run(drop, run(body, x)))
-        return marked(x, keep, self.mask_value), (keep, caches)
+        return fill_masked(x, keep, self.mask_value), (keep, caches)
 
     def backward_parts(
         self,
@@ -118,7 +118,7 @@ class TransformerBlock(Container):
         def back(name: str, dy: Array) -> Array:
             return run_backward(parts[name], p.get(name, {}), caches[name], dy, g.get(name, {}), ctx.child(name))
 
-        d = marked(dy, keep, 0)
+        d = fill_masked(dy, keep, 0)
         for norm, body, drop in reversed(STAGES):
             if self.pre_norm:
                 d = d + back(norm, back(body, back(drop, d)))

@@ -27,8 +27,8 @@ __all__ = [
     "Loss",
     "SoftmaxCrossEntropy",
     "check_classes",
-    "kept_labels",
     "row_weights",
+    "valid_label_mask",
     "weighted_sums",
 ]
 
@@ -138,7 +138,7 @@ class SoftmaxCrossEntropy(Loss):
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         self.check(z.shape[1:], target_shape=y.shape[1:])
-        kept = kept_labels("SoftmaxCrossEntropy", y, len(z), z.shape[1], self.ignore_index)
+        kept = valid_label_mask("SoftmaxCrossEntropy", y, len(z), z.shape[1], self.ignore_index)
         w = row_weights(w, len(z))
         if kept.all():
             return self._sums(z, y, w)
@@ -334,7 +334,7 @@ def check_classes(loss: str, out_shape: Shape, classes: int | None = None, targe
         )
 
 
-def kept_labels(loss: str, y: Array, rows: int, classes: int, ignore_index: int | None = None) -> Array:
+def valid_label_mask(loss: str, y: Array, rows: int, classes: int, ignore_index: int | None = None) -> Array:
     """Return a mask of the rows not labeled `ignore_index`. Raise ValueError for an out-of-range label."""
     if y.shape != (rows,) or not np.issubdtype(y.dtype, np.integer):
         raise InvalidValueError(f"{loss} needs integer labels y ({rows},); got {y.dtype} of shape {y.shape}.")

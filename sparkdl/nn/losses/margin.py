@@ -10,7 +10,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.losses.basic import ElementwiseLoss, Loss, check_classes, kept_labels, row_weights
+from sparkdl.nn.losses.basic import ElementwiseLoss, Loss, check_classes, row_weights, valid_label_mask
 from sparkdl.ops.activation import sigmoid
 from sparkdl.ops.softmax import softmax
 
@@ -61,7 +61,7 @@ class Hinge(Rowwise):
 
     def rows(self, z: Array, y: Array) -> tuple[Array, Array]:
         n, classes = z.shape
-        kept_labels("Hinge", y, n, classes)
+        valid_label_mask("Hinge", y, n, classes)
         at = np.arange(n)
         violation = np.maximum(self.margin - z[at, y][:, None] + z, 0)
         violation[at, y] = 0

@@ -23,7 +23,7 @@ from sparkdl.nn.layers.shape import Flatten, Permute, Reshape
 from sparkdl.nn.losses.basic import ElementwiseLoss, Loss, weighted_sums
 from sparkdl.nn.losses.regression import Quantile, ScaledLoss
 
-__all__ = ["Standardized", "can_standardize", "count_outputs", "gives_any_value", "plain_loss", "standardized"]
+__all__ = ["Standardized", "can_standardize", "count_outputs", "has_affine_output", "standardized", "unwrap_loss"]
 
 
 @dataclass(frozen=True)
@@ -110,30 +110,30 @@ def standardized(loss: Loss, mean: Sequence[float], std: Sequence[float]) -> Los
 
 def can_standardize(loss: Loss) -> bool:
     """Return whether `standardized` supports a loss."""
-    return loss.of_errors or isinstance(plain_loss(loss), ScaledLoss)
+    return loss.of_errors or isinstance(unwrap_loss(loss), ScaledLoss)
 
 
 def count_outputs(loss: Loss, target_shape: Shape) -> int:
     """Return the number of network outputs that a loss needs for real-valued targets of this shape."""
-    inner = plain_loss(loss)
+    inner = unwrap_loss(loss)
     return len(inner.levels) if isinstance(inner, Quantile) else math.prod(target_shape)
 
 
-def plain_loss(loss: Loss) -> Loss:
+def unwrap_loss(loss: Loss) -> Loss:
     """Return the underlying loss, without any `MemberMean` or `Standardized` wrappers."""
     while isinstance(loss, MemberMean | Standardized):
         loss = loss.loss
     return loss
 
 
-def gives_any_value(net: Layer) -> bool:
+def has_affine_output(net: Layer) -> bool:
     """Return whether a network ends in a linear layer with a bias, so its targets can be standardized.
 
     After a ReLU or without a bias, rescaling the targets would change which functions the network can represent.
     """
     if isinstance(net, Sequential):
         rest = [layer for layer in net.layers if not isinstance(layer, Flatten | Reshape | Permute | Dropout)]
-        return bool(rest) and gives_any_value(rest[-1])
+        return bool(rest) and has_affine_output(rest[-1])
     if isinstance(net, Graph):
         return len(net.outputs) == 1 and _node_is_affine(net, net.outputs[0])
     return isinstance(net, MemberDense) or (isinstance(net, Dense | Conv1D | Conv2D) and net.bias)
@@ -144,5 +144,5 @@ def _node_is_affine(graph: Graph, name: str) -> bool:
     if node is None or node.shares is not None:
         return False
     if node.layer is not None:
-        return gives_any_value(node.layer)
+        return has_affine_output(node.layer)
     return node.merge in ("add", "subtract") and any(_node_is_affine(graph, each) for each in node.inputs)

@@ -15,7 +15,7 @@ from sparkdl.nn.layers.embedding import Embedding
 from sparkdl.nn.layers.resize import Crop2D, PadChannels, ZeroPad2D
 from sparkdl.nn.layers.shape import Pad, Slice, Take
 from sparkdl.nn.onnx.operator import Operator
-from sparkdl.nn.onnx.reader import Converter, Padded, Reader
+from sparkdl.nn.onnx.reader import Converter, PendingPad, Reader
 from sparkdl.nn.onnx.tensors import INDEPENDENCE_RULE, Tensor
 
 __all__ = ["SHAPE_CONVERTERS", "select_indices"]
@@ -208,7 +208,7 @@ def _convert_pad(r: Reader, op: Operator) -> None:
             entries: Array = np.pad(np.arange(r.tensors.sizes(x)[axis]), (before, after), mode=mode)
             y = select_indices(r, y, axis, entries.tolist())
         r.set_output(op, y)
-        r.paddings[op.outputs[0]] = Padded(x, sides, PAD_MODES[mode])
+        r.paddings[op.outputs[0]] = PendingPad(x, sides, PAD_MODES[mode])
         return
     for axis, (before, after) in sides.items():  # negative padding crops
         n = r.tensors.sizes(x)[axis]

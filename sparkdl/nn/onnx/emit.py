@@ -12,7 +12,7 @@ import numpy as np
 
 from sparkdl._typing import Shape
 from sparkdl.nn.layer import Layer, Params
-from sparkdl.nn.layers._window import image_window, side_padding
+from sparkdl.nn.layers._window import image_window, to_2d_padding
 from sparkdl.nn.layers.activation import ELU, GELU, LeakyReLU, LogSigmoid, LogSoftmax, SiLU, Softmax
 from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
 from sparkdl.nn.layers.conv1d import Conv1D
@@ -69,7 +69,7 @@ def _emit_conv(w: Writer, layer: Conv2D, p: Params, x: Value, path: str) -> Valu
 def _emit_conv1d(w: Writer, layer: Conv1D, p: Params, x: Value, path: str) -> Value:
     padding: Padding = (0, 0), (layer.dilation * (layer.kernel - 1), 0)
     if layer.padding != "causal":
-        padding = side_padding(layer.padding)
+        padding = to_2d_padding(layer.padding)
     image = (1, *x.shape)
     win = image_window("Conv1D", image, (1, layer.kernel), (1, layer.stride), padding, (1, layer.dilation))
     sides, y_shape = win.pads[1], layer.out_shape(x.shape)

@@ -8,7 +8,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.nn.layer import Layer, Params
-from sparkdl.nn.layers._window import image_window, side_padding
+from sparkdl.nn.layers._window import image_window, to_2d_padding
 from sparkdl.nn.layers.attention import MultiHeadAttention, PositionalEncoding, sinusoids
 from sparkdl.nn.layers.conv1d import AvgPool1D, MaxPool1D
 from sparkdl.nn.layers.embedding import Embedding
@@ -57,7 +57,7 @@ def _as_image(layer: Pool, in_shape: Shape) -> tuple[Any, Any, Any, Shape]:
     stride: Any = layer.size if layer.stride is None else layer.stride
     if isinstance(layer, MaxPool2D | AvgPool2D):
         return layer.size, stride, layer.padding, in_shape
-    return (1, layer.size), (1, stride), side_padding(layer.padding), (1, *in_shape)
+    return (1, layer.size), (1, stride), to_2d_padding(layer.padding), (1, *in_shape)
 
 
 def _emit_mean(w: Writer, layer: GlobalAvgPool, p: Params, x: Value, path: str) -> Value:

@@ -11,16 +11,16 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.containers.graph import Merge, Node, merged_shape
-from sparkdl.nn.layer import Layer, kind_of
+from sparkdl.nn.layer import Layer, config_name_of
 from sparkdl.nn.layers.parameter import Parameter
 from sparkdl.nn.layers.shape import Flatten, Permute, Reshape
 
-__all__ = ["Network", "Samples"]
+__all__ = ["Network", "NodeOutput"]
 
 MAX_CONSTANT = 1e30  # replaces infinity in masks, so that averaging over workers cannot produce NaN
 
 
-class Samples(NamedTuple):
+class NodeOutput(NamedTuple):
     """Name and per-sample shape of a node's output or of the network input."""
 
     name: str
@@ -30,16 +30,16 @@ class Samples(NamedTuple):
 class Network:
     """The sparkdl nodes and parameters imported so far, starting from the input `x`."""
 
-    def __init__(self, x: Samples) -> None:
+    def __init__(self, x: NodeOutput) -> None:
         self.input = x
         self.nodes: dict[str, Node] = {}
         self.params: dict[str, dict[str, Array]] = {}
-        self._permuted: dict[str, tuple[Samples, tuple[int, ...]]] = {}  # output -> (source, axis order)
-        self._reshaped: dict[str, Samples] = {}
-        self._cache: dict[tuple[str, object], Samples] = {}  # reuses identical permutes and reshapes
+        self._permuted: dict[str, tuple[NodeOutput, tuple[int, ...]]] = {}  # output -> (source, axis order)
+        self._reshaped: dict[str, NodeOutput] = {}
+        self._cache: dict[tuple[str, object], NodeOutput] = {}  # reuses identical permutes and reshapes
         self._kinds: Counter[str] = Counter()
 
-    def layer(self, layer: Layer, x: Samples, params: Mapping[str, Array] | None = None) -> Samples:
+    def layer(self, layer: Layer, x: NodeOutput, params: Mapping[str, Array] | None = None) -> NodeOutput:
         """Add a node that applies `layer` to x. Raise ValueError if the input or parameter shapes do not match."""
         shape, weights = tuple(layer.out_shape(x.shape)), dict(params or {})
         for name, spec in layer.specs(x.shape).items():
@@ -47,22 +47,22 @@ class Network:
                 raise InvalidValueError(
                     f"weight {name} must have shape {spec.shape} for input shape {x.shape}; got {weights[name].shape}"
                 )
-        y = Samples(self._next_name(kind_of(type(layer))), shape)
+        y = NodeOutput(self._next_name(config_name_of(type(layer))), shape)
         self.nodes[y.name], self.params[y.name] = Node(y.name, x.name, layer), weights
         return y
 
-    def parameter(self, array: Array, learned: bool) -> Samples:
+    def parameter(self, array: Array, learned: bool) -> NodeOutput:
         """Add a node that outputs `array` for every sample. It is trainable if `learned` is true."""
         array = np.clip(array.astype(np.float32), -MAX_CONSTANT, MAX_CONSTANT)
         return self.layer(Parameter(array.shape, learned), self.input, {"value": array})
 
-    def merge(self, how: Merge, xs: Sequence[Samples]) -> Samples:
+    def merge(self, how: Merge, xs: Sequence[NodeOutput]) -> NodeOutput:
         """Add a node that combines several inputs, for example by addition or concatenation."""
-        y = Samples(self._next_name(how), merged_shape(how, [x.shape for x in xs]))
+        y = NodeOutput(self._next_name(how), merged_shape(how, [x.shape for x in xs]))
         self.nodes[y.name] = Node(y.name, tuple(x.name for x in xs), merge=how)
         return y
 
-    def permute(self, x: Samples, order: Sequence[int]) -> Samples:
+    def permute(self, x: NodeOutput, order: Sequence[int]) -> NodeOutput:
         """Permute the sample axes of x, merging with a preceding Permute."""
         source, before = self._permuted.get(x.name, (x, tuple(range(len(x.shape)))))
         composed = tuple(before[i] for i in order)
@@ -73,7 +73,7 @@ class Network:
             self._permuted[y.name] = source, composed
         return self._cache[source.name, composed]
 
-    def reshape(self, x: Samples, shape: Shape) -> Samples:
+    def reshape(self, x: NodeOutput, shape: Shape) -> NodeOutput:
         """Reshape the samples of x, merging with a preceding Reshape."""
         source = self._reshaped.get(x.name, x)
         if source.shape == shape:

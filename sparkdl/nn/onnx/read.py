@@ -16,7 +16,7 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input
 from sparkdl.nn.containers.graph import DEFAULT_INPUT, Graph, Node
 from sparkdl.nn.containers.sequential import Sequential
-from sparkdl.nn.layer import Layer, kind_of
+from sparkdl.nn.layer import Layer, config_name_of
 from sparkdl.nn.layout import Layout
 from sparkdl.nn.onnx.common import DOMAIN
 from sparkdl.nn.onnx.convert_comparison import COMPARISON_CONVERTERS
@@ -27,7 +27,7 @@ from sparkdl.nn.onnx.convert_pooling import POOLING_CONVERTERS
 from sparkdl.nn.onnx.convert_recurrent import RECURRENT, find_function_converter
 from sparkdl.nn.onnx.convert_resize import RESIZE_CONVERTERS
 from sparkdl.nn.onnx.convert_shape import SHAPE_CONVERTERS
-from sparkdl.nn.onnx.network import Samples
+from sparkdl.nn.onnx.network import NodeOutput
 from sparkdl.nn.onnx.operator import Operator
 from sparkdl.nn.onnx.reader import Converter, Reader
 from sparkdl.nn.onnx.simplify import fuse_patterns
@@ -111,7 +111,7 @@ def _trace_graph(source: Source, count: int, rows: int | None, channels_last: bo
     shape = shapes[0] if len(shapes) == 1 else (sum(map(math.prod, shapes)),)
     uses = Counter(name for node in source.graph.node for name in node.input)
     uses += Counter(output.name for output in source.graph.output)
-    reader = Reader(source.weights, uses, source.opset, Samples(DEFAULT_INPUT, shape), count)
+    reader = Reader(source.weights, uses, source.opset, NodeOutput(DEFAULT_INPUT, shape), count)
     reader.values |= tensors
     reader.types |= {i.name: i.type for i in source.graph.input}
     if len(tensors) > 1:
@@ -212,7 +212,7 @@ def _name_nodes(nodes: Sequence[Node], pattern: str) -> dict[str, str]:
     """Name each node by `pattern`, using its kind, its position and its count among nodes of that kind."""
     names, count = {}, Counter[str]()
     for place, node in enumerate(nodes):
-        kind = node.merge if node.layer is None else kind_of(type(node.layer))
+        kind = node.merge if node.layer is None else config_name_of(type(node.layer))
         count[kind] += 1
         names[node.name] = pattern.format(kind=kind, place=place, count=count[kind])
     return names

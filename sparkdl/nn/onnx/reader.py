@@ -14,12 +14,12 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input
 from sparkdl.nn.onnx.common import DOMAIN, import_onnx, shorten_float32
 from sparkdl.nn.onnx.fold import FOLDABLE_OPS, ConstantFolder
-from sparkdl.nn.onnx.network import Network, Samples
+from sparkdl.nn.onnx.network import Network, NodeOutput
 from sparkdl.nn.onnx.operator import Operator
 from sparkdl.nn.onnx.source import MAX_SAMPLE_ELEMENTS
 from sparkdl.nn.onnx.tensors import Tensor, Tensors
 
-__all__ = ["Converter", "Operand", "Padded", "Reader"]
+__all__ = ["Converter", "Operand", "PendingPad", "Reader"]
 
 BOOL = 9  # ONNX element type
 MAX_INFERENCE_CONSTANT = 1024  # shape inference sees constants up to this size, which covers shapes, axes and bounds
@@ -28,7 +28,7 @@ MAX_INFERENCE_CONSTANT = 1024  # shape inference sees constants up to this size,
 Operand = Tensor | Array
 
 
-class Padded(NamedTuple):
+class PendingPad(NamedTuple):
     """A Pad node that a following convolution can absorb. `sides` maps each axis to (before, after)."""
 
     of: Tensor
@@ -40,7 +40,7 @@ class Reader:
     """Tracks the tensors, constants and types of an ONNX graph while its nodes are converted in order."""
 
     def __init__(
-        self, weights: Mapping[str, Array], uses: Mapping[str, int], opset: int, x: Samples, rows: int
+        self, weights: Mapping[str, Array], uses: Mapping[str, int], opset: int, x: NodeOutput, rows: int
     ) -> None:
         self.constants, self.uses = dict(weights), uses
         # Scalars and masks are not trainable.
@@ -50,7 +50,7 @@ class Reader:
         self.values: dict[str, Tensor] = {}
         self.types: dict[str, Any] = {}  # ONNX types of the non-constant tensors
         self.inputs: list[Input] = []  # empty unless the model has several inputs
-        self.paddings: dict[str, Padded] = {}
+        self.paddings: dict[str, PendingPad] = {}
         self.before_rounding: dict[str, str] = {}  # output of an integer Cast -> its input
         self.row_count_used = False  # whether a node has read the batch size
         self._view_counts: Counter[str] = Counter()  # number of ONNX tensors that are views of each node

@@ -19,7 +19,7 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.nn.containers.graph import Merge
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.parameter import Expand
-from sparkdl.nn.onnx.network import Network, Samples
+from sparkdl.nn.onnx.network import Network, NodeOutput
 
 __all__ = ["Axes", "Tensor", "Tensors"]
 
@@ -39,9 +39,9 @@ class Tensor(NamedTuple):
     axes: Axes
 
     @property
-    def samples(self) -> Samples:
+    def samples(self) -> NodeOutput:
         """The underlying network node and its per-sample shape."""
-        return Samples(self.name, self.shape)
+        return NodeOutput(self.name, self.shape)
 
 
 class Tensors:
@@ -198,7 +198,7 @@ class Tensors:
         axes = tuple((next(places),) if n != 1 else () for n in array.shape)
         return Tensor(*self.net.parameter(array.reshape(lengths), learned), axes)
 
-    def _expand_samples(self, x: Samples, shape: Shape) -> Samples:
+    def _expand_samples(self, x: NodeOutput, shape: Shape) -> NodeOutput:
         return x if x.shape == shape else self.net.layer(Expand(shape), x)
 
     def _split_axis(self, x: Tensor, axis: int, n: int, after: Sequence[int]) -> Tensor:

@@ -11,7 +11,7 @@ from sparkdl.inputs import Inputs
 from sparkdl.nn.containers.checkpointed import Checkpointed
 from sparkdl.nn.containers.graph import DEFAULT_INPUT, Graph, Merge
 from sparkdl.nn.containers.sequential import Concat, Residual, Sequential
-from sparkdl.nn.layer import Layer, Params, kind_of
+from sparkdl.nn.layer import Layer, Params, config_name_of
 from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.transformer import STAGES, TransformerBlock
 from sparkdl.nn.model import Model
@@ -77,7 +77,7 @@ def _emit_layer(w: Writer, layer: Layer, p: Params, x: Value, path: str) -> Valu
         raise build_export_error(
             layer, f"this layer type is not supported. Supported: {', '.join(sorted(cls.__name__ for cls in WALKERS))}."
         )
-    y: Value = walker(w, layer, p, x, path or kind_of(type(layer)))
+    y: Value = walker(w, layer, p, x, path or config_name_of(type(layer)))
     return y
 
 

@@ -11,7 +11,7 @@ from sparkdl._typing import Array, Shape
 from sparkdl.nn.containers.checkpointed import Checkpointed
 from sparkdl.nn.containers.graph import Graph
 from sparkdl.nn.containers.sequential import Concat, Sequential
-from sparkdl.nn.layer import Layer, kind_of
+from sparkdl.nn.layer import Layer, config_name_of
 from sparkdl.nn.layers.batch_ensemble import MemberDense
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.shape import Flatten
@@ -28,7 +28,7 @@ def remove_head(model: Model, params: Array) -> tuple[Model, Array]:
     Parallel heads have their inputs concatenated. If the last layer with parameters is not dense, its output is used.
     """
     body = _cut(model.net, model.in_shape)
-    prefix, kept = f"{kind_of(type(body))}_0/", body.specs(model.in_shape)
+    prefix, kept = f"{config_name_of(type(body))}_0/", body.specs(model.in_shape)
     constants = {prefix + name: value for name, value in model.layout.constants.items() if name in kept}
     extractor = Model(Sequential([body, Flatten()]), MSE(), model.in_shape, Constants(constants) or None)
     views, vec = model.layout.views(params), np.empty(extractor.layout.size, params.dtype)
@@ -40,7 +40,9 @@ def remove_head(model: Model, params: Array) -> tuple[Model, Array]:
 def find_linear_head(net: Layer, prefix: str = "") -> str | None:
     """Return the parameter prefix of the Dense layer that directly gives the network's output, if there is one."""
     if isinstance(net, Sequential) and net.layers:
-        return find_linear_head(net.layers[-1], f"{prefix}{kind_of(type(net.layers[-1]))}_{len(net.layers) - 1}/")
+        return find_linear_head(
+            net.layers[-1], f"{prefix}{config_name_of(type(net.layers[-1]))}_{len(net.layers) - 1}/"
+        )
     if isinstance(net, Graph) and len(net.outputs) == 1 and (last := net.nodes[-1]).layer is not None:
         return find_linear_head(last.layer, f"{prefix}{last.name}/")
     return prefix if isinstance(net, Dense) else None

@@ -12,7 +12,7 @@ from sparkdl._typing import Array
 from sparkdl.nn.containers.checkpointed import Checkpointed
 from sparkdl.nn.containers.graph import Graph
 from sparkdl.nn.containers.sequential import Concat, Residual, Sequential
-from sparkdl.nn.layer import Layer, Params, kind_of
+from sparkdl.nn.layer import Layer, Params, config_name_of
 from sparkdl.nn.layers.batch_ensemble import Members
 from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
 from sparkdl.nn.layers.conv1d import Conv1D, Conv1DTranspose
@@ -114,7 +114,7 @@ def _fold_members(r: Array, p: Params) -> Params:
 
 
 def _child_name(layer: Layer, index: int) -> str:
-    return f"{kind_of(type(layer))}_{index}"
+    return f"{config_name_of(type(layer))}_{index}"
 
 
 def _name_params(parts: list[Folded]) -> Params:

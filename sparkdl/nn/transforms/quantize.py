@@ -19,14 +19,14 @@ from sparkdl.nn.transforms.fold import for_inference
 from sparkdl.nn.transforms.transfer import with_constants
 from sparkdl.ops.int8 import Int8Matrix
 
-__all__ = ["int8_tensors", "int8_weights", "quantized", "taken_apart"]
+__all__ = ["int8_tensors", "int8_weights", "quantize_model", "split_int8_tensors"]
 
 PRODUCTS = {Dense: ("W",), MultiHeadAttention: ("W", "Wo"), CrossAttention: ("Wq", "W", "Wo")}  # used only in x @ W
 MIN_DIM = 64  # smaller matrices gain nothing from int8
 SCALE_SUFFIX = ":scale"  # name suffix of the tensor that holds a matrix's column scales
 
 
-def quantized(model: Model, params: Array) -> tuple[Model, Array]:
+def quantize_model(model: Model, params: Array) -> tuple[Model, Array]:
     """Quantize dense and attention weights to int8. Return the model and its remaining float parameters.
 
     Matrices with fewer than 64 rows or columns stay in floating point.
@@ -38,7 +38,7 @@ def quantized(model: Model, params: Array) -> tuple[Model, Array]:
 
 def int8_weights(net: Layer, in_shape: Shape, weights: Mapping[str, Array]) -> dict[str, Int8Matrix]:
     """Quantize those of a network's `weights` that are worth it, and return them by name."""
-    return {name: Int8Matrix.rounded(weights[name]) for name in _find_quantizable(net, in_shape) if name in weights}
+    return {name: Int8Matrix.quantize(weights[name]) for name in _find_quantizable(net, in_shape) if name in weights}
 
 
 def int8_tensors(model: Model) -> dict[str, Array]:
@@ -48,7 +48,7 @@ def int8_tensors(model: Model) -> dict[str, Array]:
     return integers | {name + SCALE_SUFFIX: value.scale for name, value in matrices.items()}
 
 
-def taken_apart(tensors: Mapping[str, Array]) -> tuple[dict[str, Array], dict[str, Int8Matrix]]:
+def split_int8_tensors(tensors: Mapping[str, Array]) -> tuple[dict[str, Array], dict[str, Int8Matrix]]:
     """Split saved tensors into float arrays and int8 matrices. Raise ValueError if a scale is missing."""
     integers = {name: w for name, w in tensors.items() if w.dtype == np.int8}
     matrices = {}

@@ -21,7 +21,15 @@ from sparkdl.nn.model import Model
 from sparkdl.nn.transforms.torchvision import from_torchvision, is_torchvision
 from sparkdl.ops.int8 import Int8Matrix
 
-__all__ = ["Taken", "freeze", "match_parameters", "replace_head", "take_weights", "thaw", "with_constants"]
+__all__ = [
+    "WeightLoadReport",
+    "copy_matching_weights",
+    "freeze",
+    "match_parameters",
+    "replace_head",
+    "thaw",
+    "with_constants",
+]
 
 MAX_NAMED = 5  # names listed per category in a report
 
@@ -122,8 +130,8 @@ def replace_head(net: Layer, head: Layer | int) -> Layer:
     return replaced
 
 
-class Taken(NamedTuple):
-    """Report of which pretrained weights `take_weights` loaded.
+class WeightLoadReport(NamedTuple):
+    """Report of which pretrained weights `copy_matching_weights` loaded.
 
     Args:
         taken: Parameters that were loaded.
@@ -152,9 +160,9 @@ class Taken(NamedTuple):
         return "; ".join(parts)
 
 
-def take_weights(
+def copy_matching_weights(
     layout: Layout, params: Array, tensors: Mapping[str, Array], leave: Sequence[str] = (), partial: bool = False
-) -> Taken:
+) -> WeightLoadReport:
     """Copy pretrained tensors with matching names and shapes into `params`, in place.
 
     The head (the last trainable top-level layer) may differ, so the weights can come from a model for other classes.
@@ -176,7 +184,7 @@ def take_weights(
         tensors = from_torchvision(layout, tensors, strict=False)
     skipped = set(match_parameters(layout.shapes(), leave))
     tensor_shapes = {name: tensors[name].shape for name in layout.shapes() if name in tensors and name not in skipped}
-    report = Taken(
+    report = WeightLoadReport(
         tuple(name for name, shape in layout.shapes().items() if tensor_shapes.get(name) == shape),
         tuple(
             (name, shape, tensor_shapes[name])

@@ -9,7 +9,7 @@ from sparkdl.nn.layers.conv import Conv2D
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.pooling import MaxPool2D
 from sparkdl.nn.layers.shape import Flatten
-from sparkdl.nn.zoo.blocks import build_sequential, dense_relu, is_small, optional_dropout
+from sparkdl.nn.zoo.blocks import build_sequential, dense_relu, is_small_image, optional_dropout
 
 __all__ = ["alexnet"]
 
@@ -24,7 +24,7 @@ def alexnet(in_shape: Shape, classes: int, dropout: float = 0.5) -> Layer:
         classes: Number of output logits.
         dropout: Dropout rate before each of the two 4096-unit dense layers.
     """
-    stem = Conv2D(64, 3, padding=1) if is_small(in_shape) else Conv2D(64, 11, 4, padding=2)
+    stem = Conv2D(64, 3, padding=1) if is_small_image(in_shape) else Conv2D(64, 11, 4, padding=2)
     layers = [
         *(stem, ReLU(), MaxPool2D(3, 2)),
         *(Conv2D(192, 5, padding=2), ReLU(), MaxPool2D(3, 2)),

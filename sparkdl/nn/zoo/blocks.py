@@ -16,12 +16,12 @@ from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.normalization import BatchNorm
 from sparkdl.ops.window import Padding
 
-__all__ = ["SMALL", "build_sequential", "conv_bn", "conv_bn_relu", "dense_relu", "is_small", "optional_dropout"]
+__all__ = ["SMALL", "build_sequential", "conv_bn", "conv_bn_relu", "dense_relu", "is_small_image", "optional_dropout"]
 
 SMALL = 64  # pixels; smaller images cannot afford a stem that downsamples by 4
 
 
-def is_small(in_shape: Shape) -> bool:
+def is_small_image(in_shape: Shape) -> bool:
     """Return whether images of shape (H, W, C) need the stem without downsampling."""
     return min(in_shape[:2], default=0) < SMALL
 

@@ -12,7 +12,7 @@ from sparkdl.nn.layers.conv import Conv2D
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.normalization import BatchNorm
 from sparkdl.nn.layers.pooling import AvgPool2D, GlobalAvgPool, MaxPool2D
-from sparkdl.nn.zoo.blocks import build_sequential, conv_bn_relu, is_small
+from sparkdl.nn.zoo.blocks import build_sequential, conv_bn_relu, is_small_image
 
 __all__ = ["densenet121", "densenet169", "densenet201"]
 
@@ -44,7 +44,7 @@ def densenet201(in_shape: Shape, classes: int) -> Layer:
 
 def _densenet(in_shape: Shape, classes: int, blocks: Sequence[int]) -> Layer:
     channels = 2 * GROWTH
-    small = is_small(in_shape)
+    small = is_small_image(in_shape)
     layers = conv_bn_relu(channels, 3, 1, 1) if small else [*conv_bn_relu(channels, 7, 2, 3), MaxPool2D(3, 2, 1)]
     for block, count in enumerate(blocks):
         if block:

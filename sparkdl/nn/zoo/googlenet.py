@@ -8,7 +8,7 @@ from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers._window import PairLike
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.pooling import GlobalAvgPool, MaxPool2D
-from sparkdl.nn.zoo.blocks import build_sequential, conv_bn_relu, is_small, optional_dropout
+from sparkdl.nn.zoo.blocks import build_sequential, conv_bn_relu, is_small_image, optional_dropout
 
 __all__ = ["googlenet"]
 
@@ -37,7 +37,7 @@ def googlenet(in_shape: Shape, classes: int, dropout: float = 0.2) -> Layer:
         classes: Number of output logits.
         dropout: Dropout rate before the output layer.
     """
-    small = is_small(in_shape)
+    small = is_small_image(in_shape)
     downsample = [] if small else [MaxPool2D(3, 2, ceil_mode=True)]
     layers = [*(_conv(64, 3, 1, 1) if small else _conv(64, 7, 2, 3)), *downsample]
     layers += [*_conv(64, 1), *_conv(192, 3, 1, 1), *downsample]

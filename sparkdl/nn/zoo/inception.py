@@ -8,7 +8,7 @@ from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers._window import PairLike
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.pooling import AvgPool2D, GlobalAvgPool, MaxPool2D
-from sparkdl.nn.zoo.blocks import build_sequential, conv_bn_relu, is_small, optional_dropout
+from sparkdl.nn.zoo.blocks import build_sequential, conv_bn_relu, is_small_image, optional_dropout
 from sparkdl.ops.window import Padding
 
 __all__ = ["inception_v3"]
@@ -25,7 +25,7 @@ def inception_v3(in_shape: Shape, classes: int, dropout: float = 0.5) -> Layer:
         classes: Number of output logits.
         dropout: Dropout rate before the output layer.
     """
-    layers = [*_small_stem()] if is_small(in_shape) else [*_stem()]
+    layers = [*_small_stem()] if is_small_image(in_shape) else [*_stem()]
     layers += map(_module_a, (32, 64, 64))
     layers += [_reduction_b(), *map(_module_c, (128, 160, 160, 192))]
     layers += [_reduction_d(), _module_e(), _module_e()]

@@ -7,7 +7,7 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.pooling import GlobalAvgPool
-from sparkdl.nn.zoo.blocks import build_sequential, conv_bn_relu, is_small, optional_dropout
+from sparkdl.nn.zoo.blocks import build_sequential, conv_bn_relu, is_small_image, optional_dropout
 
 __all__ = ["mobilenet_v1"]
 
@@ -29,7 +29,7 @@ def mobilenet_v1(in_shape: Shape, classes: int, width: float = 1.0, dropout: flo
     if not 0 < width < float("inf"):
         raise InvalidValueError(f"mobilenet_v1(width={width}): width must be finite and above 0.")
     channels = max(1, round(32 * width))
-    layers = conv_bn_relu(channels, 3, 1 if is_small(in_shape) else 2, 1)
+    layers = conv_bn_relu(channels, 3, 1 if is_small_image(in_shape) else 2, 1)
     for base, stride in BLOCKS:
         filters = max(1, round(base * width))
         layers += conv_bn_relu(channels, 3, stride, 1, groups=channels)

@@ -11,7 +11,7 @@ from sparkdl.nn.layers.activation import ReLU
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.pooling import GlobalAvgPool, MaxPool2D
 from sparkdl.nn.layers.resize import PadChannels
-from sparkdl.nn.zoo.blocks import build_sequential, conv_bn, conv_bn_relu, is_small
+from sparkdl.nn.zoo.blocks import build_sequential, conv_bn, conv_bn_relu, is_small_image
 
 __all__ = [
     "resnet18",
@@ -106,7 +106,7 @@ def resnet110(in_shape: Shape, classes: int, zero_init: bool = False, projection
 def _build_imagenet_resnet(
     in_shape: Shape, classes: int, body: Body, expansion: int, blocks: Sequence[int], zero_init: bool
 ) -> Layer:
-    small = is_small(in_shape)
+    small = is_small_image(in_shape)
     layers = conv_bn_relu(64, 3, 1, 1) if small else [*conv_bn_relu(64, 7, 2, 3), MaxPool2D(3, 2, 1)]
     channels = 64
     for stage, count in enumerate(blocks):

@@ -12,7 +12,7 @@ from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.normalization import BatchNorm
 from sparkdl.nn.layers.pooling import MaxPool2D
 from sparkdl.nn.layers.shape import Flatten
-from sparkdl.nn.zoo.blocks import build_sequential, dense_relu, is_small
+from sparkdl.nn.zoo.blocks import build_sequential, dense_relu, is_small_image
 
 __all__ = ["vgg11", "vgg11_bn", "vgg13", "vgg13_bn", "vgg16", "vgg16_bn", "vgg19", "vgg19_bn"]
 
@@ -77,6 +77,6 @@ def _vgg(in_shape: Shape, classes: int, stages: Stages, norm: bool, hidden: Sequ
             layers += [Conv2D(filters, 3, padding=1), *([BatchNorm()] if norm else []), ReLU()]
         layers.append(MaxPool2D(ceil_mode=True))
     layers.append(Flatten())
-    for units in hidden or ((512,) if is_small(in_shape) else (4096, 4096)):
+    for units in hidden or ((512,) if is_small_image(in_shape) else (4096, 4096)):
         layers += dense_relu(units, dropout)
     return build_sequential([*layers, Dense(classes)], in_shape)

@@ -8,7 +8,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.compiled import Byte2, Real, Real2, exact_kernel, inline, supports_dtypes
-from sparkdl.compiled.blas import multiplies_alone
+from sparkdl.compiled.blas import is_blas_single_threaded
 from sparkdl.compiled.byte_tiles import COLUMNS, GROUP, byte_tile, register_bytes
 from sparkdl.ops.int8 import STEPS, Int8Matrix
 from sparkdl.ops.scratch import scratch
@@ -22,7 +22,7 @@ ROWS = 120  # input rows per block, sized for the L2 cache
 
 def matmul_int8(x: Array, W: Int8Matrix, bias: Array | None = None) -> Any:
     """Compiled version of `sparkdl.ops.int8.matmul_int8`."""
-    if not (register_bytes() and supports_dtypes(x, W.scale) and len(W) < MAX_TERMS and multiplies_alone()):
+    if not (register_bytes() and supports_dtypes(x, W.scale) and len(W) < MAX_TERMS and is_blas_single_threaded()):
         return NotImplemented
     columns, strips = W.shape[1], W.strips.reshape(len(W.strips), -1)
     y = np.empty((len(x), len(strips) * COLUMNS), x.dtype)

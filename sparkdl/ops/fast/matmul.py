@@ -16,7 +16,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.compiled import Real1, flat_view, inline, kernel, supports_dtypes
-from sparkdl.compiled.blas import is_batch_invariant, multiplies_alone
+from sparkdl.compiled.blas import is_batch_invariant, is_blas_single_threaded
 from sparkdl.compiled.tiles import BYTES, make_block_copy
 from sparkdl.ops.fast.products import AVX512, products
 from sparkdl.ops.scratch import scratch
@@ -60,7 +60,7 @@ def _should_use_kernel(a: Array, b: Array) -> bool:
     if a.ndim != b.ndim or not (large or invariant):
         return False
     compatible = a.ndim in (2, 3) and a.shape[-1] == b.shape[-2] and a.shape[:-2] == b.shape[:-2]
-    return compatible and supports_dtypes(a, b) and (invariant or multiplies_alone())
+    return compatible and supports_dtypes(a, b) and (invariant or is_blas_single_threaded())
 
 
 def _multiply(a: Array, b: Array, out: Array, addend: Array) -> Any:

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from typing import Any
 
 from sparkdl.compiled import inline
-from sparkdl.compiled.tiles import BYTES, tile, wide
+from sparkdl.compiled.tiles import BYTES, has_avx512, tile
 
 __all__ = ["lanewise_products", "products"]
 
-AVX512 = wide()  # AVX-512 has registers for 16 accumulator vectors; AVX2 for 6, at two registers each
+AVX512 = has_avx512()  # AVX-512 has registers for 16 accumulator vectors; AVX2 for 6, at two registers each
 
 
 def _build_tile_loop(max_rows: int, vectors: int, whole: bool = False, lanewise: bool = False) -> Callable[..., None]:

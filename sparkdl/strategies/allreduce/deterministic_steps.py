@@ -9,20 +9,20 @@ from itertools import pairwise
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm import allgather, allreduce, cuts
+from sparkdl.comm import allgather, allreduce, chunk_bounds
 from sparkdl.data import Placement
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.train import Step, StepVector, apply_update
-from sparkdl.train.deterministic.tree_sum import Subtree, TreeSum, roots
+from sparkdl.train.deterministic.tree_sum import Subtree, TreeSum, find_covered_subtrees
 from sparkdl.train.deterministic.virtual_workers import VirtualWorkers
 
-__all__ = ["VirtualSteps", "roots_of_ranks"]
+__all__ = ["VirtualSteps", "list_subtrees_by_rank"]
 
 
-def roots_of_ranks(count: int, size: int) -> list[list[Subtree]]:
+def list_subtrees_by_rank(count: int, size: int) -> list[list[Subtree]]:
     """List the subtrees that each of `size` ranks sums locally when they share `count` virtual workers."""
     placement = Placement.of(size, ranges=count)
-    return [roots(count, placement.ranges_of(rank)) for rank in range(size)]
+    return [find_covered_subtrees(count, placement.ranges_of(rank)) for rank in range(size)]
 
 
 class VirtualSteps(WorkerSteps):
@@ -32,7 +32,7 @@ class VirtualSteps(WorkerSteps):
         super().__init__(context)
         self._virtual = VirtualWorkers(context.worker)
         self._count = context.task.training.virtual_workers or 1
-        self._roots = roots_of_ranks(self._count, context.comm.size)
+        self._roots = list_subtrees_by_rank(self._count, context.comm.size)
 
     def allreduce(self, vec: Array) -> None:
         allreduce(self.context.comm, vec, algorithm="tree")
@@ -70,7 +70,7 @@ class VirtualSteps(WorkerSteps):
     def _sum(self, own: Mapping[Subtree, Array]) -> Array:
         """Sum per-subtree arrays (n,) in tree order with a reduce-scatter followed by an allgather."""
         comm, like = self.context.comm, next(iter(own.values()))
-        bounds = cuts(like.size, comm.size)
+        bounds = chunk_bounds(like.size, comm.size)
         slices = [slice(*pair) for pair in pairwise(bounds)]
         others = [peer for peer in range(comm.size) if peer != comm.rank]
         full = [peer for peer in others if bounds[peer] < bounds[peer + 1]]

@@ -13,14 +13,14 @@ from sparkdl.comm import Transport, alltoallv
 from sparkdl.distributed.state_parts import ModelPart, ParameterSlice, StateParts
 from sparkdl.nn import Model
 from sparkdl.train import StepVector
-from sparkdl.train.sparse.embedding_tables import LargeTables
+from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 from sparkdl.train.sparse.working_set import WorkingSet
 
-__all__ = ["Lookup", "TableShards"]
+__all__ = ["EmbeddingShards", "Lookup"]
 
 
 @dataclass(frozen=True, eq=False)
-class TableShards:
+class EmbeddingShards:
     """Round-robin sharding of embedding tables: rank r holds rows r, r + size, r + 2 size, and so on.
 
     Frequent values are adjacent in a vocabulary, so round-robin placement balances the load. Dense parameters are
@@ -28,7 +28,7 @@ class TableShards:
     """
 
     model: Model
-    tables: LargeTables
+    tables: SparseEmbeddings
     size: int
     divided: bool = False
 
@@ -39,12 +39,12 @@ class TableShards:
 
     def held(self, rank: int) -> WorkingSet:
         """Return an empty working set over the shard of `rank`, in shard-local row indices."""
-        tables = LargeTables(
+        tables = SparseEmbeddings(
             tuple(t._replace(size=n) for t, n in zip(self.tables.tables, self._count_rows(rank), strict=True))
         )
-        return WorkingSet(self.model.with_rows(self._count_rows_by_name(rank)), tables, np.empty(0, np.int64))
+        return WorkingSet(self.model.with_embedding_rows(self._count_rows_by_name(rank)), tables, np.empty(0, np.int64))
 
-    def by_rank(self, rows: Array) -> Iterator[tuple[Array, Array]]:
+    def split_rows_by_rank(self, rows: Array) -> Iterator[tuple[Array, Array]]:
         """For each rank, yield the positions in `rows` (n,) that it owns and their shard-local indices."""
         table = np.searchsorted(self.tables.bounds, rows, side="right") - 1
         place, holder = np.divmod(rows - self.tables.bounds[table], self.size)
@@ -87,9 +87,9 @@ class Lookup:
         held: The working set of local rows that any rank has requested.
     """
 
-    def __init__(self, comm: Transport, shards: TableShards, held: WorkingSet, asked: WorkingSet) -> None:
+    def __init__(self, comm: Transport, shards: EmbeddingShards, held: WorkingSet, asked: WorkingSet) -> None:
         self._comm, self._asked = comm, asked
-        self._places, numbers = zip(*shards.by_rank(asked.rows), strict=True)
+        self._places, numbers = zip(*shards.split_rows_by_rank(asked.rows), strict=True)
         wanted = alltoallv(comm, numbers)
         self.held = held.joined([reduce(np.union1d, wanted)])
         self._wanted = [np.searchsorted(self.held.rows, rows) for rows in wanted]
@@ -98,7 +98,7 @@ class Lookup:
         """Assemble the parameters of the requested working set, given the local values of `self.held`."""
         asked, counts = self._asked, [self._asked.count(at) for at in self._places]
         params = np.zeros(asked.layout.size, held.dtype)
-        asked.set_common(params, self.held.common(held))
+        asked.set_dense_entries(params, self.held.common(held))
         received = alltoallv(self._comm, [self.held.entries(held, at) for at in self._wanted], counts)
         for at, values in zip(self._places, received, strict=True):
             asked.add_entries(params, at, values)
@@ -116,5 +116,5 @@ class Lookup:
             held.add_entries(total, at, values)
         common = asked.common(own.values)
         allreduce(common)
-        held.set_common(total, common)
+        held.set_dense_entries(total, common)
         return StepVector.over(held.layout, total)

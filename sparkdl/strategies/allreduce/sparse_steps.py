@@ -15,15 +15,15 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm import allgatherv, recursive_doubling_allreduce
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
-from sparkdl.distributed.reduce.reduction import reducer_for
-from sparkdl.nn import Exchange
+from sparkdl.distributed.reduce.reduction import create_reducer
+from sparkdl.nn import CommunicationHooks
 from sparkdl.optim.clip import norm
-from sparkdl.strategies.allreduce.sharded_embeddings import Lookup, TableShards
+from sparkdl.strategies.allreduce.sharded_embeddings import EmbeddingShards, Lookup
 from sparkdl.train import Step, StepVector
-from sparkdl.train.sparse.dirty_rows import TableRows
+from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
 from sparkdl.train.sparse.working_set import WorkingSet
 
-__all__ = ["ShardedTableSteps", "TableSteps"]
+__all__ = ["ShardedEmbeddingSteps", "SparseEmbeddingSteps"]
 
 
 class _LookupSteps(WorkerSteps):
@@ -31,17 +31,17 @@ class _LookupSteps(WorkerSteps):
 
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:
         super().__init__(context)
-        self._reducer = reducer_for(algorithm, context)
-        context.worker.exchange = Exchange(allreduce=self.allreduce if sync_batch_norm else None)
+        self._reducer = create_reducer(algorithm, context)
+        context.worker.exchange = CommunicationHooks(allreduce=self.allreduce if sync_batch_norm else None)
 
     def allreduce(self, vec: Array) -> None:
         self._reducer.allreduce(vec)
 
     def close(self, error: BaseException | None = None) -> None:
-        self.context.worker.exchange = Exchange()
+        self.context.worker.exchange = CommunicationHooks()
 
 
-class TableSteps(_LookupSteps):
+class SparseEmbeddingSteps(_LookupSteps):
     """Steps with replicated embedding tables: ranks allgather their row indices and train on the union."""
 
     def step(self, epoch: int, index: int) -> Step:
@@ -62,18 +62,18 @@ class TableSteps(_LookupSteps):
         context.stop_if_requested(sums.stop_requests)
         return Step(summary, part.metrics, part.profile, changed=working.rows)
 
-    def changed_rows(self) -> TableRows | None:
+    def changed_rows(self) -> EmbeddingRowSelection | None:
         return self.context.run.changed_rows()
 
 
-class ShardedTableSteps(_LookupSteps):
+class ShardedEmbeddingSteps(_LookupSteps):
     """Steps with sharded embedding tables: each rank owns some rows and their optimizer state."""
 
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:
         super().__init__(algorithm, sync_batch_norm, context)
         task, comm = context.task, context.comm
         assert task.tables is not None
-        self._shards = TableShards(task.model, task.tables, comm.size)
+        self._shards = EmbeddingShards(task.model, task.tables, comm.size)
         self._held = self._shards.held(comm.rank)
 
     def step(self, epoch: int, index: int) -> Step:

@@ -21,21 +21,21 @@ from sparkdl.distributed.reduce.reduction import (
     CompressedSum,
     check_algorithm,
     check_hosts,
-    named_memories,
-    reducer_for,
-    restore_memories,
+    create_reducer,
+    export_compressor_states,
+    restore_compressor_states,
 )
-from sparkdl.distributed.reduce.sharded_optimizer import SlicedUpdate
+from sparkdl.distributed.reduce.sharded_optimizer import ShardedOptimizerStep
 from sparkdl.distributed.state_parts import StateParts
 from sparkdl.fields import NON_NEGATIVE
-from sparkdl.nn import Exchange
+from sparkdl.nn import CommunicationHooks
 from sparkdl.strategies.allreduce.deterministic_steps import VirtualSteps
-from sparkdl.strategies.allreduce.sharded_embeddings import TableShards
-from sparkdl.strategies.allreduce.sparse_steps import ShardedTableSteps, TableSteps
+from sparkdl.strategies.allreduce.sharded_embeddings import EmbeddingShards
+from sparkdl.strategies.allreduce.sparse_steps import ShardedEmbeddingSteps, SparseEmbeddingSteps
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.compatibility import check_compatibility, check_fit
 from sparkdl.strategies.peer import PeerStrategy
-from sparkdl.train import Step, StepSums, StepVector, Task, apply_update
+from sparkdl.train import FitSpec, Step, StepSums, StepVector, apply_update
 
 __all__ = ["AllReduce"]
 
@@ -87,7 +87,7 @@ class AllReduce(PeerStrategy):
         check_hosts(self.algorithm, slots)
         return super().plan(workers, slots)
 
-    def check(self, task: Task, workers: int) -> None:
+    def check(self, task: FitSpec, workers: int) -> None:
         """Reject incompatible options and warn about ineffective ones. See `PeerStrategy.check`."""
         check_fit(self, task)
         if self.shard_tables and task.tables is None:  # only a warning: table sizes depend on the data
@@ -101,18 +101,18 @@ class AllReduce(PeerStrategy):
         if warning:
             log.warning("strategy.compressor: %s", warning)
 
-    def state_parts(self, task: Task, workers: int) -> StateParts | None:
+    def state_parts(self, task: FitSpec, workers: int) -> StateParts | None:
         """Return each rank's embedding shard, or None if every rank holds the whole model."""
         if not self.shard_tables or task.tables is None:
             return None
-        return TableShards(task.model, task.tables, workers).parts()
+        return EmbeddingShards(task.model, task.tables, workers).parts()
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
         """Create the dense, sparse or deterministic step implementation for one rank."""
         if context.task.training.virtual_workers is not None:
             return VirtualSteps(context)
         if context.task.tables is not None and self.compressor == Uncompressed() and not self.shard_optimizer:
-            return (ShardedTableSteps if self.shard_tables else TableSteps)(
+            return (ShardedEmbeddingSteps if self.shard_tables else SparseEmbeddingSteps)(
                 self.algorithm, self.sync_batch_norm, context
             )
         return _AllReduceSteps(self, context)
@@ -132,20 +132,22 @@ class _AllReduceSteps(WorkerSteps):
         super().__init__(context)
         task, dtype = context.task, context.run.params.dtype
         layout = task.model.layout
-        self._reducer = reducer_for(strategy.algorithm, context)
+        self._reducer = create_reducer(strategy.algorithm, context)
         self._sums = StepVector.over(layout, self._reducer.zeros(StepVector.length(layout), dtype))
         self._reductions = ReductionThread(self.allreduce, context.comm.interrupt)
-        self._sharded: SlicedUpdate | None = None
+        self._sharded: ShardedOptimizerStep | None = None
         self._compressed: CompressedSum | None = None
         self._buckets: Buckets | None = None
         self._bucket_size: BucketSize | None = None
-        context.worker.exchange = Exchange(allreduce=self._allreduce_now if strategy.sync_batch_norm else None)
+        context.worker.exchange = CommunicationHooks(
+            allreduce=self._allreduce_now if strategy.sync_batch_norm else None
+        )
         if strategy.compressor != Uncompressed():
             summed = [(self._reducer, layout.trainable_segments)]
             self._compressed = CompressedSum(strategy.compressor, summed, dtype, task.training.seed)
-            restore_memories(self._compressed.memories, context, sums_of=task.rows_of(0))
+            restore_compressor_states(self._compressed.memories, context, sums_of=task.rows_in_update(0))
         elif strategy.shard_optimizer:
-            self._sharded = SlicedUpdate(task, context.run, context.comm, self.allreduce)
+            self._sharded = ShardedOptimizerStep(task, context.run, context.comm, self.allreduce)
         else:
             self._bucket_size = BucketSize(strategy.bucket_mb, context, context.comm)
             self._rebuild_buckets(self._bucket_size.nbytes)
@@ -159,7 +161,7 @@ class _AllReduceSteps(WorkerSteps):
         sums.request_stop(context.stop_request is not None)
         summary, exposed_s = self._update()
         context.record_time(started, part.data_s, exposed_s)
-        if self._bucket_size is not None and self._bucket_size.step_over(time.perf_counter() - started):
+        if self._bucket_size is not None and self._bucket_size.record_step_time(time.perf_counter() - started):
             self._rebuild_buckets(self._bucket_size.nbytes)
         context.stop_if_requested(sums.stop_requests)
         return Step(summary, part.metrics, part.profile)
@@ -167,14 +169,14 @@ class _AllReduceSteps(WorkerSteps):
     def optimizer_state(self) -> Mapping[str, Array]:
         return super().optimizer_state() if self._sharded is None else self._sharded.optimizer_state()
 
-    def own_state(self) -> Mapping[str, Array]:
-        return {} if self._compressed is None else named_memories(self._compressed.memories)
+    def per_rank_state(self) -> Mapping[str, Array]:
+        return {} if self._compressed is None else export_compressor_states(self._compressed.memories)
 
     def figures(self) -> dict[str, Any]:
         return super().figures() | ({} if self._compressed is None else self._compressed.figures())
 
     def close(self, error: BaseException | None = None) -> None:
-        self.context.worker.exchange = Exchange()
+        self.context.worker.exchange = CommunicationHooks()
         self._reductions.close()
 
     def _update(self) -> tuple[StepSums, float]:
@@ -183,7 +185,7 @@ class _AllReduceSteps(WorkerSteps):
         if self._sharded is not None:
             return self._sharded.apply(sums), time.perf_counter() - started
         if self._compressed is not None:
-            self.allreduce(sums.rest)  # compression needs the total sample weight first
+            self.allreduce(sums.buffers_and_totals)  # compression needs the total sample weight first
             mean = self._compressed.mean(sums, context.run.step)
         elif self._buckets is not None:
             self._buckets.finish()
@@ -199,6 +201,6 @@ class _AllReduceSteps(WorkerSteps):
 
     def _rebuild_buckets(self, bucket_bytes: int) -> None:
         segments, sums = self.context.task.model.layout.trainable_segments, self._sums
-        self._buckets = Buckets.cut(segments, sums.values, sums.rest, bucket_bytes, self._reductions)
+        self._buckets = Buckets.cut(segments, sums.values, sums.buffers_and_totals, bucket_bytes, self._reductions)
         worker, ready = self.context.worker, None if self._buckets is None else self._buckets.ready
         worker.exchange = replace(worker.exchange, ready=ready)

@@ -13,21 +13,32 @@ import numpy as np
 from typing_extensions import Self
 
 from sparkdl._typing import Array
-from sparkdl.backends.base import Backend, Pace, Remote, Shards
+from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards
 from sparkdl.data import Handle
 from sparkdl.nn.layout import Layout
 from sparkdl.optim import OuterOptimizer
 from sparkdl.strategies.tree_aggregate import evaluate_shard, tree_depth
-from sparkdl.train import Loop, Part, Run, Step, Steps, StepSums, StepVector, Task, apply_update, open_worker
+from sparkdl.train import (
+    FitSpec,
+    Loop,
+    PartialResult,
+    Step,
+    Steps,
+    StepSums,
+    StepVector,
+    TrainState,
+    apply_update,
+    open_worker,
+)
 from sparkdl.train.update import learning_rate
 
-__all__ = ["OUTER_SLOTS", "RoundSteps", "Rounds", "outer_state"]
+__all__ = ["OUTER_SLOTS", "RoundConfig", "RoundSteps", "outer_state"]
 
 OUTER_SLOTS = "outer/"  # key prefix of the outer optimizer's state in the strategy state
 
 
 @dataclass(frozen=True)
-class Rounds:
+class RoundConfig:
     """Configuration of the averaging rounds.
 
     Attributes:
@@ -45,7 +56,7 @@ class Rounds:
     timeout_s: float
 
 
-def outer_state(outer: OuterOptimizer, run: Run, trainable: int) -> dict[str, Array]:
+def outer_state(outer: OuterOptimizer, run: TrainState, trainable: int) -> dict[str, Array]:
     """Return the outer optimizer's state from `run.strategy_state`, initializing it if needed."""
     for name, slot in outer.init(run.params[:trainable]).items():
         run.strategy_state.setdefault(f"{OUTER_SLOTS}{name}", slot)
@@ -73,7 +84,7 @@ class _RoundVector:
         return StepVector.length(layout) + len(names) * layout.num_trainable + 1
 
 
-def _slot_names(run: Run) -> list[str]:
+def _slot_names(run: TrainState) -> list[str]:
     """List the floating-point optimizer state vectors, which can be averaged."""
     return sorted(name for name, slot in run.opt_state.items() if slot.dtype.kind == "f")
 
@@ -84,14 +95,16 @@ class RoundSteps(Steps):
     A round never crosses an epoch boundary. With plain SGD, a one-step round equals a synchronous step.
     """
 
-    def __init__(self, rounds: Rounds, loop: Loop, shards: Shards, backend: Backend, task: Remote[Task]) -> None:
+    def __init__(
+        self, rounds: RoundConfig, loop: Loop, shards: Shards, backend: Backend, task: BroadcastRef[FitSpec]
+    ) -> None:
         self._rounds, self._loop, self._shards, self._backend, self._task = rounds, loop, shards, backend, task
         run, layout = loop.run, loop.task.model.layout
         self._outer = outer_state(rounds.outer, run, layout.num_trainable)
         self._slots = _slot_names(run)
         nbytes = _RoundVector.length(layout, self._slots) * run.params.itemsize
         self._depth = tree_depth(len(shards.handles), nbytes, backend.max_result_bytes)
-        self._pace, self._evaluation_pace = Pace(rounds.timeout_s), Pace(rounds.timeout_s)
+        self._pace, self._evaluation_pace = AdaptiveTimeout(rounds.timeout_s), AdaptiveTimeout(rounds.timeout_s)
 
     def step(self, epoch: int, index: int) -> Step:
         loop, run = self._loop, self._loop.run
@@ -103,8 +116,8 @@ class RoundSteps(Steps):
             slots = {n: stack.enter_context(self._backend.share(a)) for n, a in sorted(run.opt_state.items())}
             state = {"run": run.counters(), "schedule": run.schedule_state}
             fn = functools.partial(_run_measured_round, self._task, params, slots, state, epoch, index, count)
-            part = self._backend.tree_aggregate(self._shards, fn, Part.plus, self._depth, self._pace)
-        run.note_job(part.usage, time.perf_counter() - started, kernels=part.kernels)
+            part = self._backend.tree_aggregate(self._shards, fn, PartialResult.plus, self._depth, self._pace)
+        run.record_job_usage(part.usage, time.perf_counter() - started, kernels=part.kernels)
         with loop.span("update"):
             sums = self._average(_RoundVector.over(loop.task.model.layout, self._slots, part.vec), count)
         return Step(sums, part.metrics, part.profile, updates=count)
@@ -112,7 +125,9 @@ class RoundSteps(Steps):
     def evaluate(self, params: Array) -> Array:
         with self._backend.share(params) as weights:
             fn = functools.partial(evaluate_shard, self._task, weights)
-            part = self._backend.tree_aggregate(self._shards, fn, Part.plus, self._depth, self._evaluation_pace)
+            part = self._backend.tree_aggregate(
+                self._shards, fn, PartialResult.plus, self._depth, self._evaluation_pace
+            )
             return part.metrics
 
     def _average(self, reduced: _RoundVector, count: int) -> StepSums:
@@ -132,27 +147,27 @@ class RoundSteps(Steps):
         return StepSums(sums.loss, sums.weight, sums.rows, learning_rate(self._loop.task, run), 0.0)
 
 
-def _run_measured_round(*args: Any) -> Part:
+def _run_measured_round(*args: Any) -> PartialResult:
     """Run `_run_local_round` and record its resource usage."""
-    return Part.measured(args[-1].part, functools.partial(_run_local_round, *args))
+    return PartialResult.measured(args[-1].part, functools.partial(_run_local_round, *args))
 
 
 def _run_local_round(
-    task: Remote[Task],
-    params: Remote[Array],
-    slots: Mapping[str, Remote[Array]],
+    task: BroadcastRef[FitSpec],
+    params: BroadcastRef[Array],
+    slots: Mapping[str, BroadcastRef[Array]],
     state: Mapping[str, Any],
     epoch: int,
     index: int,
     count: int,
     handle: Handle,
-) -> Part:
+) -> PartialResult:
     """Run `count` local steps on one shard, starting from the broadcast weights."""
     own, worker = task.value, open_worker(task.value, handle)
     layout = own.model.layout
-    run = Run(params.value.copy(), {name: shared.value.copy() for name, shared in slots.items()})
+    run = TrainState(params.value.copy(), {name: shared.value.copy() for name, shared in slots.items()})
     run.schedule_state = dict(state["schedule"])
-    run.count_from(state["run"])
+    run.restore_counters(state["run"])
     sums, loss, weight, rows = StepVector.empty(layout, run.params.dtype), 0.0, 0.0, 0
     metrics, data_s, profile = own.metrics.zeros(), 0.0, None
     for i in range(index, index + count):
@@ -167,10 +182,10 @@ def _run_local_round(
         loss, weight, rows = loss + summary.loss, weight + summary.weight, rows + summary.rows
     names = _slot_names(run)
     total = _RoundVector.over(layout, names, np.empty(_RoundVector.length(layout, names), run.params.dtype))
-    total.step.set_figures(loss, weight, rows)
+    total.step.set_totals(loss, weight, rows)
     np.subtract(run.params, params.value, out=total.step.sums)
     total.step.sums[...] *= weight
     for name, slot in total.slots.items():
         np.multiply(run.opt_state[name], weight, out=slot)
     total.values[-1] = run.skipped - state["run"]["skipped"]
-    return Part(total.values, metrics, data_s, profile)
+    return PartialResult(total.values, metrics, data_s, profile)

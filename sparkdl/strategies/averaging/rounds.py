@@ -11,7 +11,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm import Transport, allgatherv
 from sparkdl.nn import Model
-from sparkdl.train.sparse.embedding_tables import LargeTables
+from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 from sparkdl.train.sparse.working_set import WorkingSet
 
 __all__ = ["ChangedRows", "RoundWeights"]
@@ -60,7 +60,7 @@ class ChangedRows:
     optimizer's momentum is applied lazily.
     """
 
-    def __init__(self, model: Model, tables: LargeTables, params: Array, shared: Array) -> None:
+    def __init__(self, model: Model, tables: SparseEmbeddings, params: Array, shared: Array) -> None:
         self._empty = WorkingSet(model, tables, np.empty(0, np.int64))
         self._own = self._empty.joined([_find_differing_rows(model, tables, params, shared)])
 
@@ -77,12 +77,12 @@ class ChangedRows:
         """Forget the modified rows after an averaging round."""
         self._own = self._empty
 
-    def of_all(self, comm: Transport) -> WorkingSet:
+    def gather_union(self, comm: Transport) -> WorkingSet:
         """Gather the union of all ranks' modified rows. Collective."""
         return self._empty.joined(allgatherv(comm, self._own.rows))
 
 
-def _find_differing_rows(model: Model, tables: LargeTables, a: Array, b: Array) -> Array:
+def _find_differing_rows(model: Model, tables: SparseEmbeddings, a: Array, b: Array) -> Array:
     """Find the embedding rows in which two parameter vectors differ."""
     ours, theirs, indices = model.layout.views(a), model.layout.views(b), []
     for table, first in zip(tables.tables, tables.bounds, strict=False):

@@ -23,20 +23,20 @@ from sparkdl.distributed.reduce.reduction import (
     CompressedSum,
     check_algorithm,
     check_hosts,
-    named_memories,
-    reducer_for,
-    restore_memories,
+    create_reducer,
+    export_compressor_states,
+    restore_compressor_states,
 )
 from sparkdl.fields import COUNT, NATURAL
 from sparkdl.optim import Average, Elastic, OuterOptimizer
-from sparkdl.strategies.averaging.driver import Rounds, RoundSteps, outer_state
+from sparkdl.strategies.averaging.driver import RoundConfig, RoundSteps, outer_state
 from sparkdl.strategies.averaging.rounds import ChangedRows, RoundWeights
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.strategies.tree_aggregate import DRIVER_BYTES_PER_S, STAGE_S
-from sparkdl.train import Loop, Part, Step, StepSums, StepVector, apply_update
-from sparkdl.train.sparse.dirty_rows import TableRows
+from sparkdl.train import Loop, PartialResult, Step, StepSums, StepVector, apply_update
+from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
 from sparkdl.train.update import learning_rate
 
 __all__ = ["ModelAveraging"]
@@ -94,7 +94,7 @@ class ModelAveraging(PeerStrategy):
             return
         with backend.share(loop.task) as task:
             average_slots, timeout_s = self.optimizer_state == "average", self.network.operation_timeout_s
-            rounds = Rounds(self.period, self.outer, self.start_step, average_slots, timeout_s)
+            rounds = RoundConfig(self.period, self.outer, self.start_step, average_slots, timeout_s)
             loop.fit(RoundSteps(rounds, loop, shards, backend, task))
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
@@ -116,18 +116,18 @@ class _AveragingSteps(WorkerSteps):
         super().__init__(context)
         run, layout = context.run, context.task.model.layout
         self._strategy, self._m = strategy, layout.num_trainable
-        self._reducer = reducer_for(strategy.algorithm, context)
+        self._reducer = create_reducer(strategy.algorithm, context)
         self._sums = StepVector.empty(layout, run.params.dtype)
         self._compressed: CompressedSum | None = None
         if strategy.compressor != Uncompressed():
             summed = [(self._reducer, layout.trainable_segments)]
             self._compressed = CompressedSum(strategy.compressor, summed, run.params.dtype, context.task.training.seed)
-            restore_memories(self._compressed.memories, context)
+            restore_compressor_states(self._compressed.memories, context)
         self._outer = outer_state(strategy.outer, run, self._m)
         self._shared = run.strategy_state.setdefault("shared", run.params.copy())
         self._weight = np.zeros(1)
         self._rounds, self._rounds_made, self._distance = 0, False, 0.0
-        if not context.restore_own(self._own_arrays()) and strategy.elastic is None:
+        if not context.restore_rank_state(self._own_arrays()) and strategy.elastic is None:
             self._shared[...] = run.params  # the number of ranks has changed: restart from the average
         self._changed: ChangedRows | None = None
         if context.task.tables is not None and strategy.elastic is None and self._compressed is None:
@@ -161,14 +161,17 @@ class _AveragingSteps(WorkerSteps):
             now.shared[at] += mean[at]
         return result
 
-    def changed_rows(self) -> TableRows | None:
+    def changed_rows(self) -> EmbeddingRowSelection | None:
         return self.context.run.changed_rows()
 
     def counts_own_skips(self) -> bool:
         return True
 
-    def own_state(self) -> Mapping[str, Array]:
-        return {**self._own_arrays(), **({} if self._compressed is None else named_memories(self._compressed.memories))}
+    def per_rank_state(self) -> Mapping[str, Array]:
+        return {
+            **self._own_arrays(),
+            **({} if self._compressed is None else export_compressor_states(self._compressed.memories)),
+        }
 
     def figures(self) -> dict[str, Any]:
         record = super().figures() | {"rounds": self._rounds, "distance": self._distance}
@@ -194,7 +197,7 @@ class _AveragingSteps(WorkerSteps):
         self._shared[...] = context.run.params
         return summary, sums.stop_requests, exposed_s
 
-    def _step_locally(self, epoch: int, index: int) -> tuple[Part, StepSums]:
+    def _step_locally(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
         """Take a local step, with sparse embedding updates where they apply."""
         context, run, sums = self.context, self.context.run, self._sums
         working = None if self._changed is None else context.worker.read_ahead(epoch, index)
@@ -208,7 +211,7 @@ class _AveragingSteps(WorkerSteps):
             self._weight += sums.weight
             summary = working.update(context.task, run, sums, params)
             self._changed.add(working)
-        return part, summary._replace(rows=context.task.rows_of(index))
+        return part, summary._replace(rows=context.task.rows_in_update(index))
 
     def _end_round(self) -> tuple[float, float]:
         """Average the weights if a round is complete; return stop requests and communication time."""
@@ -224,7 +227,7 @@ class _AveragingSteps(WorkerSteps):
                 self._merge_optimizer_state(
                     self.context.run.opt_state, share
                 )  # rows that synchronous updates have changed
-                self.context.run.note_changed(None)
+                self.context.run.mark_rows_changed(None)
             self._rounds_made = True
         self._weight.fill(0)
         self._rounds += 1
@@ -239,8 +242,8 @@ class _AveragingSteps(WorkerSteps):
         if self._changed is None:
             yield whole
             return
-        working = self._changed.of_all(self.context.comm)
-        run.note_changed(working.rows)
+        working = self._changed.gather_union(self.context.comm)
+        run.mark_rows_changed(working.rows)
         with whole.part(working) as part:
             yield part
 
@@ -278,7 +281,7 @@ class _AveragingSteps(WorkerSteps):
         if self._compressed is None:
             self.allreduce(delta)
         else:
-            self._compressed.add_up(delta[: self._m], self.context.run.step)
+            self._compressed.sum_over_ranks(delta[: self._m], self.context.run.step)
             self.allreduce(delta[self._m :])
 
     def _merge_optimizer_state(self, slots: Mapping[str, Array], share: float) -> None:

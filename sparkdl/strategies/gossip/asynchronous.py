@@ -11,12 +11,12 @@ from typing import Any
 from sparkdl._typing import Array
 from sparkdl.backends.base import Endpoint
 from sparkdl.comm import CommError, Transport
-from sparkdl.comm.gossip import Bipartite, answer, ask, consensus_distance, stop_asking
+from sparkdl.comm.gossip import Bipartite, consensus_distance, end_requests, request_average, serve_average
 from sparkdl.comm.transport.metered import Metered
 from sparkdl.distributed.context import WorkerContext
-from sparkdl.distributed.reduce.reduction import reducer_for
-from sparkdl.distributed.worker.work_queue import AsyncSteps, Service
-from sparkdl.train import Part, StepSums, StepVector, apply_update
+from sparkdl.distributed.reduce.reduction import create_reducer
+from sparkdl.distributed.worker.work_queue import AsyncSteps, ServiceThread
+from sparkdl.train import PartialResult, StepSums, StepVector, apply_update
 
 __all__ = ["PairwiseSteps"]
 
@@ -28,24 +28,24 @@ class PairwiseSteps(AsyncSteps):
         super().__init__(context)
         run, rank, size = context.run, context.comm.rank, context.comm.size
         self._period, self._pairs = period, pairs
-        self._reducer = reducer_for("auto", context)
+        self._reducer = create_reducer("auto", context)
         self._sums = StepVector.empty(context.task.model.layout, run.params.dtype)
         self._lock = threading.Lock()
         self._updates = self._sent = 0
         self._active, self._passive = pairs.active(rank), list(pairs.peers(rank, size))
-        context.restore_own(self.own_state())  # otherwise start from the mean in run.params
+        context.restore_rank_state(self.per_rank_state())  # otherwise start from the mean in run.params
         self._pair_comm: Metered | None = None
-        self._answering: Service | None = None
+        self._answering: ServiceThread | None = None
         if size > 1:
             peers = tuple(self._passive) if self._active else ()
             self._pair_comm = Metered(context.new_group("pairs", [Endpoint(rank, size, peers)])[0])
         if self._pair_comm is not None and not self._active:
-            self._answering = Service(self._serve_requests, self._pair_comm, "answers")
+            self._answering = ServiceThread(self._serve_requests, self._pair_comm, "answers")
 
     def allreduce(self, vec: Array) -> None:
         self._reducer.allreduce(vec)
 
-    def update(self, epoch: int, index: int) -> tuple[Part, StepSums]:
+    def update(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
         context, started = self.context, time.perf_counter()
         with self._lock:
             params = context.run.params.copy()
@@ -67,13 +67,13 @@ class PairwiseSteps(AsyncSteps):
     def counts_own_skips(self) -> bool:
         return True
 
-    def own_state(self) -> Mapping[str, Array]:
+    def per_rank_state(self) -> Mapping[str, Array]:
         slots = {f"opt/{name}": slot for name, slot in self.context.run.opt_state.items()}
         return {"params": self.context.run.params, **slots}
 
     def survivor_state(self) -> Mapping[str, Array]:
         with self._lock:
-            return {name: array.copy() for name, array in self.own_state().items()}
+            return {name: array.copy() for name, array in self.per_rank_state().items()}
 
     def figures(self) -> dict[str, Any]:
         distance = consensus_distance(self.context.comm, self.context.run.params)
@@ -88,7 +88,7 @@ class PairwiseSteps(AsyncSteps):
         if self._pair_comm is not None and self._active:
             with suppress(CommError), self._pair_comm:  # the rank that failed has reported it
                 for passive in self._passive:
-                    stop_asking(self._pair_comm, passive)
+                    end_requests(self._pair_comm, passive)
         if self._answering is not None:
             self._answering.close()
         super().close(error)
@@ -100,7 +100,7 @@ class PairwiseSteps(AsyncSteps):
         started, turn = time.perf_counter(), self._updates // self._period
         passive = self._pairs.peer(turn, self.context.comm.rank, self.context.comm.size)
         assert passive is not None
-        ask(self._pair_comm, passive, self.context.run.params, self._lock)
+        request_average(self._pair_comm, passive, self.context.run.params, self._lock)
         return time.perf_counter() - started
 
     def _serve_requests(self, t: Transport) -> None:
@@ -110,5 +110,5 @@ class PairwiseSteps(AsyncSteps):
             rank = t.wait_any(present)
             assert rank is not None
             present.remove(rank)
-            if answer(t, rank, self.context.run.params, self._lock):
+            if serve_average(t, rank, self.context.run.params, self._lock):
                 present.append(rank)  # round-robin for fairness

@@ -30,13 +30,13 @@ from sparkdl.comm.gossip import (
 from sparkdl.comm.transport.metered import Metered
 from sparkdl.distributed.context import BY_RANK, WorkerContext, WorkerSteps
 from sparkdl.distributed.recovery import SurvivorStates
-from sparkdl.distributed.reduce.reduction import named_memories, reducer_for, restore_memories
+from sparkdl.distributed.reduce.reduction import create_reducer, export_compressor_states, restore_compressor_states
 from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, NATURAL, Interval
 from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.strategies.gossip.asynchronous import PairwiseSteps
 from sparkdl.strategies.peer import PeerStrategy
-from sparkdl.train import Run, Step, StepVector, Task, apply_update
+from sparkdl.train import FitSpec, Step, StepVector, TrainState, apply_update
 
 __all__ = ["Gossip"]
 
@@ -82,7 +82,7 @@ class Gossip(PeerStrategy):
         super().__post_init__()
         check_compatibility(self)
 
-    def check(self, task: Task, workers: int) -> None:
+    def check(self, task: FitSpec, workers: int) -> None:
         """Raise ConfigError if the topology is invalid for this number of workers."""
         if self.asynchronous:
             return
@@ -98,7 +98,7 @@ class Gossip(PeerStrategy):
             return simulate.SimulatedAsyncGossip(Bipartite(self.seed), self.period)
         return simulate.SimulatedGossip(self.topology, self.period, self.compressor, self.listen)
 
-    def recover(self, run: Run, survivors: SurvivorStates) -> bool:
+    def recover(self, run: TrainState, survivors: SurvivorStates) -> bool:
         """Keep the survivors' weights after a failure, and start the replacement worker from their mean."""
         survivors.count(run)
         for name in survivors.names():
@@ -123,7 +123,7 @@ class _GossipSteps(WorkerSteps):
         run, layout = context.run, context.task.model.layout
         self._strategy = strategy
         self._meter = Metered(context.comm)
-        self._reducer = reducer_for("auto", context)
+        self._reducer = create_reducer("auto", context)
         self._sums = StepVector.empty(layout, run.params.dtype)
         self._weight = np.ones(1)
         self._memory: dict[str, Array] = {}
@@ -131,8 +131,8 @@ class _GossipSteps(WorkerSteps):
             segments = layout.trainable_segments
             self._memory = compressed_mix_init(strategy.compressor, run.params, segments)
         self._sent = 0
-        if context.restore_own(self._own_arrays()):  # otherwise start from the mean in run.params
-            restore_memories([self._memory], context)
+        if context.restore_rank_state(self._own_arrays()):  # otherwise start from the mean in run.params
+            restore_compressor_states([self._memory], context)
 
     def allreduce(self, vec: Array) -> None:
         self._reducer.allreduce(vec)
@@ -153,10 +153,10 @@ class _GossipSteps(WorkerSteps):
             exposed_s += self._mix()
         if run.step % strategy.listen == 0:
             wait_started = time.perf_counter()
-            self.agree()
+            self.sync_stop_decision()
             exposed_s += time.perf_counter() - wait_started
         context.record_time(started, part.data_s, exposed_s)
-        return Step(summary._replace(rows=context.task.rows_of(index)), part.metrics, part.profile)
+        return Step(summary._replace(rows=context.task.rows_in_update(index)), part.metrics, part.profile)
 
     def parameters(self) -> Array:
         """Compute the mean of all workers' weights, scaled by their push-sum weights."""
@@ -168,11 +168,11 @@ class _GossipSteps(WorkerSteps):
     def counts_own_skips(self) -> bool:
         return True
 
-    def own_state(self) -> Mapping[str, Array]:
-        return self._own_arrays() | named_memories([self._memory])
+    def per_rank_state(self) -> Mapping[str, Array]:
+        return self._own_arrays() | export_compressor_states([self._memory])
 
     def survivor_state(self) -> Mapping[str, Array]:
-        return self.own_state()
+        return self.per_rank_state()
 
     def figures(self) -> dict[str, Any]:
         distance = consensus_distance(self.context.comm, self.context.run.params)

@@ -12,18 +12,18 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.errors import TrainingError
 from sparkdl.optim.lbfgs import CurvatureHistory, LinePoint, dot, search_strong_wolfe
-from sparkdl.train import Part, Run, ShardWorker, Step, StepSums, StepVector, Task
+from sparkdl.train import FitSpec, PartialResult, ShardWorker, Step, StepSums, StepVector, TrainState
 
 STATE_KEYS = ("lbfgs/s", "lbfgs/y", "lbfgs/rho")
 MAX_CHUNK_ROWS = 1024  # enough for fast matrix products, with activations that stay in cache
 
 
-def compute_full_gradient(worker: ShardWorker, params: Array) -> Part:
+def compute_full_gradient(worker: ShardWorker, params: Array) -> PartialResult:
     """Sum the loss, the gradient and the metrics over all training rows of a shard, in float64."""
     model, metrics = worker.task.model, worker.task.metrics
     total = StepVector.over(model.layout, np.zeros(StepVector.length(model.layout)))
     grad, metric_sums, totals = np.empty_like(params), metrics.zeros(), np.zeros(3)
-    chunk = min(MAX_CHUNK_ROWS * worker.threads.count, model.rows_at_once(params.dtype))
+    chunk = min(MAX_CHUNK_ROWS * worker.threads.count, model.inference_chunk_rows(params.dtype))
     ctx = worker.context(0, 0, None)
     with np.errstate(all="ignore"):  # the line search backs off from non-finite values
         for start in range(0, worker.rows.stop, chunk):
@@ -32,11 +32,11 @@ def compute_full_gradient(worker: ShardWorker, params: Array) -> Part:
             metrics.update(metric_sums, z, y, w, known=(sums.loss, sums.weight))
             total.sums[...] += grad
             totals += sums.loss, sums.weight, sums.rows
-    total.set_figures(totals[0], totals[1], int(totals[2]))
-    return Part(total.values, metric_sums)
+    total.set_totals(totals[0], totals[1], int(totals[2]))
+    return PartialResult(total.values, metric_sums)
 
 
-def allocate_history(run: Run, size: int) -> None:
+def allocate_history(run: TrainState, size: int) -> None:
     """Add an empty curvature history to the strategy state, unless a checkpoint provided a matching one."""
     shape = (size, run.params.size)
     if np.shape(run.strategy_state.get(STATE_KEYS[0], ())) != shape:
@@ -63,9 +63,9 @@ class Solver:
         record: The history entries of the last iteration.
     """
 
-    task: Task
-    run: Run
-    reduce: Callable[[Array], Part]
+    task: FitSpec
+    run: TrainState
+    reduce: Callable[[Array], PartialResult]
     tol: float
     l2: float
     max_evaluations: int

@@ -12,10 +12,10 @@ import numpy as np
 
 from sparkdl import simulate
 from sparkdl._typing import Array
-from sparkdl.backends.base import Backend, Pace, Remote, Shards, Slots
+from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards, Slots
 from sparkdl.data import Handle
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
-from sparkdl.distributed.reduce.reduction import reducer_for
+from sparkdl.distributed.reduce.reduction import create_reducer
 from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, NON_NEGATIVE
 from sparkdl.nn import Ctx
@@ -23,7 +23,7 @@ from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.lbfgs.solver import Solver, allocate_history, compute_full_gradient
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.strategies.tree_aggregate import TreeAggregate, evaluate_shard, tree_depth
-from sparkdl.train import Callback, Loop, Part, Run, Step, Steps, StepVector, Task, open_worker
+from sparkdl.train import Callback, FitSpec, Loop, PartialResult, Step, Steps, StepVector, TrainState, open_worker
 
 
 @dataclass(frozen=True)
@@ -62,7 +62,7 @@ class LBFGS(PeerStrategy):
         """Return an empty list, because the fallback runs the same algorithm."""
         return []
 
-    def adapt(self, task: Task) -> Task:
+    def adapt(self, task: FitSpec) -> FitSpec:
         """Return `task` with one dense full-batch step per epoch."""
         rows = max(1, task.info.train_rows)
         training = replace(task.training, batch_size=rows, accumulate=1, steps_per_epoch=None)
@@ -77,10 +77,10 @@ class LBFGS(PeerStrategy):
         if self.through == "peers":
             super().train(loop, shards, backend)
             return
-        with loop.watching():
-            self.go_on(loop, shards, backend)
+        with loop.fit_context():
+            self.continue_training(loop, shards, backend)
 
-    def go_on(self, loop: Loop, shards: Shards, backend: Backend) -> None:
+    def continue_training(self, loop: Loop, shards: Shards, backend: Backend) -> None:
         """Run the remaining iterations by tree aggregation, without restarting callbacks."""
         with backend.share(loop.task) as task:
             loop.train(_DriverSteps(self, loop, shards, backend, task))
@@ -96,7 +96,7 @@ class LBFGS(PeerStrategy):
         )
 
 
-def _check_deterministic(task: Task, params: Array) -> None:
+def _check_deterministic(task: FitSpec, params: Array) -> None:
     """Reject custom layers that draw random numbers or keep statistics; `CONFLICTS` knows only the built-in ones."""
     model, rng = task.model, np.random.default_rng(0)
     initial_state = rng.bit_generator.state
@@ -112,11 +112,11 @@ def _check_deterministic(task: Task, params: Array) -> None:
 class _StopOnConvergence(Callback):
     """Ends the fit on the driver once the solver reports convergence, including after a resume."""
 
-    def begin(self, run: Run) -> None:
+    def begin(self, run: TrainState) -> None:
         if len(run.history):
             self.epoch_end(run, run.history[-1])
 
-    def epoch_end(self, run: Run, logs: Mapping[str, Any]) -> None:
+    def epoch_end(self, run: TrainState, logs: Mapping[str, Any]) -> None:
         if logs.get("converged"):
             run.stop(f"L-BFGS converged after {run.epoch} iterations")
 
@@ -126,7 +126,7 @@ class _PeerSteps(WorkerSteps):
 
     def __init__(self, options: LBFGS, context: WorkerContext) -> None:
         super().__init__(context)
-        self._reducer = reducer_for("auto", context)
+        self._reducer = create_reducer("auto", context)
         self._solver = Solver(context.task, context.run, self._reduce, options.tol, options.l2, options.max_evaluations)
 
     def allreduce(self, vec: Array) -> None:
@@ -138,7 +138,7 @@ class _PeerSteps(WorkerSteps):
     def figures(self) -> dict[str, Any]:
         return super().figures() | self._solver.record
 
-    def _reduce(self, params: Array) -> Part:
+    def _reduce(self, params: Array) -> PartialResult:
         started = time.perf_counter()
         part = compute_full_gradient(self.context.worker, params)
         computed = time.perf_counter()
@@ -150,11 +150,13 @@ class _PeerSteps(WorkerSteps):
 class _DriverSteps(Steps):
     """Runs the solver on the driver, with one backend job per evaluation of the objective."""
 
-    def __init__(self, options: LBFGS, loop: Loop, shards: Shards, backend: Backend, task: Remote[Task]) -> None:
+    def __init__(
+        self, options: LBFGS, loop: Loop, shards: Shards, backend: Backend, task: BroadcastRef[FitSpec]
+    ) -> None:
         self._run, self._shards, self._backend, self._task = loop.run, shards, backend, task
         nbytes = 8 * StepVector.length(loop.task.model.layout)
         self._depth = tree_depth(len(shards.handles), nbytes, backend.max_result_bytes)
-        self._pace, self._validation_pace = (Pace(options.network.operation_timeout_s) for _ in range(2))
+        self._pace, self._validation_pace = (AdaptiveTimeout(options.network.operation_timeout_s) for _ in range(2))
         self._solver = Solver(loop.task, loop.run, self._reduce, options.tol, options.l2, options.max_evaluations)
 
     def step(self, epoch: int, index: int) -> Step:
@@ -166,17 +168,19 @@ class _DriverSteps(Steps):
     def figures(self) -> dict[str, Any]:
         return self._solver.record
 
-    def _reduce(self, params: Array) -> Part:
+    def _reduce(self, params: Array) -> PartialResult:
         started = time.perf_counter()
         part = self._aggregate(_compute_shard_gradient, params, self._pace)
-        self._run.note_job(part.usage, time.perf_counter() - started, kernels=part.kernels)
+        self._run.record_job_usage(part.usage, time.perf_counter() - started, kernels=part.kernels)
         return part
 
-    def _aggregate(self, compute: Callable[..., Part], params: Array, pace: Pace) -> Part:
+    def _aggregate(self, compute: Callable[..., PartialResult], params: Array, pace: AdaptiveTimeout) -> PartialResult:
         with self._backend.share(params) as weights:
             job = partial(compute, self._task, weights)
-            return self._backend.tree_aggregate(self._shards, job, Part.plus, self._depth, pace)
+            return self._backend.tree_aggregate(self._shards, job, PartialResult.plus, self._depth, pace)
 
 
-def _compute_shard_gradient(task: Remote[Task], params: Remote[Array], handle: Handle) -> Part:
-    return Part.measured(handle.part, lambda: compute_full_gradient(open_worker(task.value, handle), params.value))
+def _compute_shard_gradient(task: BroadcastRef[FitSpec], params: BroadcastRef[Array], handle: Handle) -> PartialResult:
+    return PartialResult.measured(
+        handle.part, lambda: compute_full_gradient(open_worker(task.value, handle), params.value)
+    )

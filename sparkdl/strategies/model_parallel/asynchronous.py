@@ -15,7 +15,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.strategies.model_parallel.channels import ExpectedArray
 from sparkdl.strategies.model_parallel.passes import StagePasses, UpdatePasses
-from sparkdl.strategies.model_parallel.schedule import Work
+from sparkdl.strategies.model_parallel.schedule import PipelinePass
 
 __all__ = ["AsynchronousPasses"]
 
@@ -47,7 +47,7 @@ class AsynchronousPasses:
     def __init__(self, stage: StagePasses, grad: Array, recompute: bool) -> None:
         self._stage, self._grad, self._recompute = stage, grad, recompute
         self._ahead = stage.division.grid.pipeline - 1 - stage.place.stage
-        self._staleness = stage.division.updates_late(stage.place.stage)
+        self._staleness = stage.division.weight_staleness(stage.place.stage)
         self._stash = deque[Array](maxlen=self._staleness)  # stashed weights of recent updates
         self._in_flight = deque[_InFlight]()
         self._first = self._last = 0  # minibatches of the epoch between which the pipeline is not drained
@@ -63,7 +63,7 @@ class AsynchronousPasses:
                 self._fill_pipeline(epoch, index)
                 if oldest.passes.microbatches:
                     oldest.passes.params = self._weights(oldest.index, index)
-                    oldest.passes.backward(Work("backward", oldest.back))
+                    oldest.passes.backward(PipelinePass("backward", oldest.back))
                     oldest.back += 1
         if not oldest.passes.microbatches:
             self._grad[...] = 0
@@ -97,7 +97,7 @@ class AsynchronousPasses:
                 self._begin(epoch, batch)
             if batch.forward < batch.passes.microbatches:
                 batch.passes.params = self._weights(batch.index, index)
-                batch.passes.forward(Work("forward", batch.forward), soon=self._ahead == 0)
+                batch.passes.forward(PipelinePass("forward", batch.forward), soon=self._ahead == 0)
                 batch.forward += 1
 
     def _begin(self, epoch: int, batch: _InFlight) -> None:

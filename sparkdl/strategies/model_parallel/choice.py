@@ -11,16 +11,16 @@ from sparkdl.backends.base import Backend, Shards
 from sparkdl.data import Handle
 from sparkdl.resources import BASE_BYTES, available_memory
 from sparkdl.simulate import Cluster, Compute, SimulatedMode, simulate
-from sparkdl.strategies.model_parallel.division import MICROBATCH, READ, TRAINED, Division
+from sparkdl.strategies.model_parallel.division import MICROBATCH, READ, TRAINED, Partitioning
 
-__all__ = ["counted_step_s", "free_memory"]
+__all__ = ["estimate_step_seconds", "free_memory"]
 
 SPEED = 7e10  # assumed FLOP/s per core; real networks are within a factor of two
 
 _Hosts = dict[str, tuple[int, int]]  # host name -> (free bytes, worker count)
 
 
-def counted_step_s(division: Division, mode: SimulatedMode) -> float:
+def estimate_step_seconds(division: Partitioning, mode: SimulatedMode) -> float:
     """Estimate the step time from FLOP counts and 10 Gbit/s links, to compare partitionings."""
     task, workers, count = division.task, division.grid.size, division.microbatches_of_update
     layout, training, cost = task.model.layout, task.training, task.model.net.cost(task.model.in_shape)

@@ -12,13 +12,13 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.nn import SoftmaxCrossEntropy
-from sparkdl.nn.losses.basic import kept_labels, row_weights
+from sparkdl.nn.losses.basic import row_weights, valid_label_mask
 from sparkdl.strategies.model_parallel.rows import RowExchange
 
-__all__ = ["Judged", "SlicedCrossEntropy"]
+__all__ = ["ShardedLossResult", "VocabParallelCrossEntropy"]
 
 
-class Judged(NamedTuple):
+class ShardedLossResult(NamedTuple):
     """The result of the parallel cross-entropy over N rows, of which n are local.
 
     Attributes:
@@ -36,12 +36,12 @@ class Judged(NamedTuple):
     weights: Array
 
     @property
-    def told(self) -> tuple[float, float, Array, Array]:
+    def rank_metric_inputs(self) -> tuple[float, float, Array, Array]:
         """The arguments for `MetricSet.update_ranks`."""
         return self.loss, self.weight, self.ranks, self.weights
 
 
-class SlicedCrossEntropy:
+class VocabParallelCrossEntropy:
     """Softmax cross-entropy over logits that are sharded by class across tensor-parallel workers."""
 
     def __init__(self, loss: SoftmaxCrossEntropy, classes: int, sharing: RowExchange) -> None:
@@ -49,10 +49,10 @@ class SlicedCrossEntropy:
         self._own = sharing.slice_of(classes)
         self._costs = loss.costs(classes)
 
-    def __call__(self, z: Array, y: Array, w: Array | None) -> Judged:
+    def __call__(self, z: Array, y: Array, w: Array | None) -> ShardedLossResult:
         """Compute the loss from local logits z (N, k) and the local labels and weights y, w (n,)."""
         sharing, smooth, c = self._sharing, self._loss.label_smoothing, self._costs
-        kept = kept_labels("SoftmaxCrossEntropy", y, len(y), self._classes, self._loss.ignore_index)
+        kept = valid_label_mask("SoftmaxCrossEntropy", y, len(y), self._classes, self._loss.ignore_index)
         weights = row_weights(w, len(y)) * kept
         every = sharing.gather(np.stack([np.where(kept, y, 0), weights], axis=1))
         labels, rows = every[:, 0].astype(np.int64), np.arange(len(z))
@@ -72,7 +72,9 @@ class SlicedCrossEntropy:
         dz[rows[here], at[here]] -= (every[:, 1] * sharp)[here].astype(z.dtype)
         own = sharing.own_rows
         weight = float((weights * c[labels[own]]).sum())
-        return Judged(float(losses[own].sum()), weight, dz, self._ranks(z, z_label, labels, total)[own], weights)
+        return ShardedLossResult(
+            float(losses[own].sum()), weight, dz, self._ranks(z, z_label, labels, total)[own], weights
+        )
 
     def _ranks(self, z: Array, z_label: Array, labels: Array, total: Array) -> Array:
         """Count the classes that score above the true class, breaking ties by class index."""

@@ -8,9 +8,9 @@ from zlib import crc32
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm import cuts
+from sparkdl.comm import chunk_bounds
 from sparkdl.comm.compress import Compressor
-from sparkdl.comm.compress.base import finite
+from sparkdl.comm.compress.base import is_finite
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.reduce.reduction import MEMORY, CompressedSum
 from sparkdl.strategies.model_parallel.group_sum import GroupSum
@@ -42,12 +42,12 @@ class StageCompression:
     def mean(self, sums: StepVector, step: int) -> Array:
         """Compute the global mean gradient, adding once any residual left by a different grid."""
         mean = self._sum.mean(sums, step)
-        if self._leftover is not None and sums.weight > 0 and finite(mean):
+        if self._leftover is not None and sums.weight > 0 and is_finite(mean):
             mean += self._leftover
             self._leftover = None
         return mean
 
-    def part_state(self) -> Mapping[str, Array]:
+    def partition_state(self) -> Mapping[str, Array]:
         """Return the per-parameter compressor state of this rank's partition."""
         arrays = {} if self._leftover is None else {RESIDUAL_KEY: self._leftover.copy()}
         for where, _, state in self._sum.pieces:
@@ -55,7 +55,7 @@ class StageCompression:
                 arrays.setdefault(f"{MEMORY}0/{name}", np.zeros(self._size, self._dtype))[where] = state[name]
         return arrays
 
-    def own_state(self) -> Mapping[str, Array]:
+    def per_rank_state(self) -> Mapping[str, Array]:
         """Return the compressor state that is not per parameter, such as PowerSGD factors."""
         return {name: a for arrays in self._iter_auxiliary_state() for name, a in arrays.items()}
 
@@ -67,11 +67,11 @@ class StageCompression:
     def _restore(self, context: WorkerContext) -> None:
         """Restore compressor state after a restart, spreading saved residuals evenly over the ranks."""
         for others in self._iter_auxiliary_state():
-            context.restore_own(others)
+            context.restore_rank_state(others)
         alone = np.ones(self._size, bool)
         for where, reducer, state in self._sum.pieces:
             alone[where] = False
-            ends = cuts(len(self._get_saved_state(context, "residual")), reducer.transport.size)
+            ends = chunk_bounds(len(self._get_saved_state(context, "residual")), reducer.transport.size)
             own = slice(*ends[reducer.transport.rank :][:2])
             for name in self._vectors:
                 state[name][...] = self._get_saved_state(context, name)[own, where].sum(axis=0)

@@ -19,13 +19,13 @@ from sparkdl.nn.containers.sequential import Child
 from sparkdl.nn.cost import Cost
 from sparkdl.strategies.model_parallel.cuts import balanced_cuts
 from sparkdl.strategies.model_parallel.grid import Grid
-from sparkdl.strategies.model_parallel.needed_memory import Kept, NeededMemory
-from sparkdl.strategies.model_parallel.schedule import PIPELINE_SCHEDULES, held_at_once
-from sparkdl.strategies.model_parallel.splitting import Splitting, split_names
-from sparkdl.strategies.model_parallel.stage import Section, Stage
-from sparkdl.train import Task
+from sparkdl.strategies.model_parallel.needed_memory import MemoryEstimator, StageFootprint
+from sparkdl.strategies.model_parallel.schedule import PIPELINE_SCHEDULES, count_peak_in_flight
+from sparkdl.strategies.model_parallel.splitting import TensorParallelBuilder, split_names
+from sparkdl.strategies.model_parallel.stage import LayerRange, Stage
+from sparkdl.train import FitSpec
 
-__all__ = ["Division"]
+__all__ = ["Partitioning"]
 
 ROWS = 8  # default minimum microbatch size; smaller matrix products are slow
 FULL = 4  # microbatches per stage that keep the pipeline bubble below (S - 1) / (5 S - 1)
@@ -37,7 +37,7 @@ SENT, UPDATED = 50, 10
 
 
 @dataclass(frozen=True)
-class Division:
+class Partitioning:
     """A deterministic partitioning of a model over a worker grid.
 
     Most fields mirror the options of `ModelParallel`. Methods raise ConfigError if no valid partitioning exists.
@@ -47,7 +47,7 @@ class Division:
         remembered: Number of per-parameter state vectors that the compressor keeps.
     """
 
-    task: Task
+    task: FitSpec
     grid: Grid
     cuts: tuple[str, ...] = ()
     microbatches: int = 0
@@ -62,15 +62,15 @@ class Division:
 
     def stage(self, stage: int, number: int = 0) -> Stage:
         """Build the layers of tensor-parallel shard `number` of a stage, which holds every S-th chunk."""
-        chunks, slices, sliced = list[tuple[Section, Shape]](), dict[str, ParameterSlice](), False
+        chunks, slices, sliced = list[tuple[LayerRange, Shape]](), dict[str, ParameterSlice](), False
         for at in range(stage, len(self._bounds) - 1, self.grid.pipeline):
             children = self._children[self._bounds[at] : self._bounds[at + 1]]
-            splitter = Splitting(number, self.grid.tensor)
+            splitter = TensorParallelBuilder(number, self.grid.tensor)
             splitter.add(children, self._split)
             sliced = at + 2 == len(self._bounds) and splitter.sliced and self._supports_sharded_logits
             if not sliced:
                 splitter.finish("output")
-            chunks.append((Section(tuple(splitter.named)), children[0].in_shape))
+            chunks.append((LayerRange(tuple(splitter.named)), children[0].in_shape))
             slices |= splitter.slices
         return Stage(tuple(chunks), self.task.model, slices, sliced)
 
@@ -102,7 +102,7 @@ class Division:
             wanted = min(most, _choose_microbatch_count(self._costs, stages, rows))
         return max(1, wanted - (wanted % stages if wanted > stages else 0))  # interleaving needs a multiple of S
 
-    def updates_late(self, stage: int) -> int:
+    def weight_staleness(self, stage: int) -> int:
         """Return the weight staleness of a stage in steps: ceil((S - 1 - s) / M) if asynchronous."""
         ahead = self.grid.pipeline - 1 - stage
         return -(-ahead // self.microbatches_of_update) if self.asynchronous else 0
@@ -145,7 +145,11 @@ class Division:
     def _supports_sharded_logits(self) -> bool:
         """Whether the loss and the metrics can be computed from logits that are sharded by class."""
         task = self.task
-        return type(task.model.loss) is SoftmaxCrossEntropy and task.metrics.by_ranks and task.training.mixup is None
+        return (
+            type(task.model.loss) is SoftmaxCrossEntropy
+            and task.metrics.needs_only_label_ranks
+            and task.training.mixup is None
+        )
 
     @cached_property
     def _split(self) -> frozenset[str]:
@@ -157,12 +161,12 @@ class Division:
         return self._feasible_bounds is not None
 
     @property
-    def found_cuts(self) -> tuple[str, ...]:
+    def stage_start_layers(self) -> tuple[str, ...]:
         """The names of the layers at which the second and later stages begin."""
         return tuple(self._children[at].name for at in self._bounds[1:-1])
 
     @property
-    def most_stages(self) -> int:
+    def max_stages(self) -> int:
         """The largest possible number of stages."""
         return len(self._children) // self.chunks
 
@@ -239,23 +243,23 @@ class Division:
         return self._memory_model.of(start, stop, self._footprints[stage % self.grid.pipeline], self.chunks)
 
     @cached_property
-    def _memory_model(self) -> NeededMemory:
+    def _memory_model(self) -> MemoryEstimator:
         slices = [self.grid.tensor if child.name in self._split else 1 for child in self._children]
         parameters = [cost.parameters / count for cost, count in zip(self._costs, slices, strict=True)]
         summed = [self.remembered * (self.grid.data * self.grid.tensor > count) for count in slices]
         remembered = [own * count for own, count in zip(parameters, summed, strict=True)]
-        return NeededMemory(self._children, np.dtype(self.task.training.dtype).itemsize, parameters, remembered)
+        return MemoryEstimator(self._children, np.dtype(self.task.training.dtype).itemsize, parameters, remembered)
 
     @cached_property
-    def _footprints(self) -> Sequence[Kept]:
+    def _footprints(self) -> Sequence[StageFootprint]:
         """The parameter copies and activation rows that each stage keeps in memory."""
-        count, stages, per_stage = self.microbatches_of(self._rows), self.grid.pipeline, list[Kept]()
+        count, stages, per_stage = self.microbatches_of(self._rows), self.grid.pipeline, list[StageFootprint]()
         flowing, each = max(count, stages) if self.asynchronous else count, -(-self._rows // count)
         vectors = 2 + len(self.task.optimizer.init(np.empty(0, np.float32))) - 1  # minus the step counter
         for stage in range(stages):
-            held = held_at_once(PIPELINE_SCHEDULES[self.schedule](stage, stages, flowing, self.chunks))
-            late = self.updates_late(stage)  # stashed weight versions
-            per_stage.append(Kept(vectors + late, held * each, each if self.recompute else None))
+            held = count_peak_in_flight(PIPELINE_SCHEDULES[self.schedule](stage, stages, flowing, self.chunks))
+            late = self.weight_staleness(stage)  # stashed weight versions
+            per_stage.append(StageFootprint(vectors + late, held * each, each if self.recompute else None))
         return per_stage
 
 

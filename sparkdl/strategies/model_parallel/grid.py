@@ -9,10 +9,10 @@ from sparkdl.data import Placement
 from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, check_fields
 
-__all__ = ["Grid", "Place"]
+__all__ = ["Grid", "GridPosition"]
 
 
-class Place(NamedTuple):
+class GridPosition(NamedTuple):
     """A rank's grid coordinates: data-parallel replica, pipeline stage and tensor-parallel shard."""
 
     replica: int
@@ -52,10 +52,10 @@ class Grid:
         """The number of workers."""
         return self.data * self.pipeline * self.tensor
 
-    def place(self, rank: int) -> Place:
+    def place(self, rank: int) -> GridPosition:
         """Return the grid coordinates of a rank."""
         rest, t = divmod(rank, self.tensor)
-        return Place(*divmod(rest, self.pipeline), t)
+        return GridPosition(*divmod(rest, self.pipeline), t)
 
     def rank(self, replica: int, stage: int, slice: int) -> int:
         """Return the rank at the given grid coordinates."""

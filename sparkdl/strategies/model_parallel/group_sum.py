@@ -8,7 +8,7 @@ from sparkdl._typing import Array
 from sparkdl.comm import Transport
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.reduce.overlap import Buckets, ReductionThread
-from sparkdl.distributed.reduce.reduction import reducer_for
+from sparkdl.distributed.reduce.reduction import create_reducer
 from sparkdl.nn.layout import Segment
 
 __all__ = ["GroupSum"]
@@ -23,7 +23,7 @@ class GroupSum:
     def __init__(
         self, context: WorkerContext, ranks: Sequence[int], comm: Transport, segments: Sequence[Segment]
     ) -> None:
-        self.ranks, self.reducer = tuple(ranks), reducer_for("auto", context, comm)
+        self.ranks, self.reducer = tuple(ranks), create_reducer("auto", context, comm)
         self.segments = [s for s in segments if s.trainable]
         self._gradient, self._buffers = _span(self.segments), _span([s for s in segments if not s.trainable])
         self._reductions = ReductionThread(self.reducer.allreduce, self.reducer.transport.interrupt)
@@ -39,7 +39,7 @@ class GroupSum:
         if self._buckets is not None:
             self._buckets.ready(path)
 
-    def add_up(self, vec: Array) -> None:
+    def sum_over_ranks(self, vec: Array) -> None:
         """Finish summing the group's gradients and buffers in `vec`, in place."""
         if self._buckets is not None:
             self._buckets.finish()

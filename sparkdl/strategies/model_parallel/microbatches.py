@@ -9,8 +9,8 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.strategies.model_parallel.grid import Grid
-from sparkdl.train import Task
-from sparkdl.train.step.gradient import PartRows
+from sparkdl.train import FitSpec
+from sparkdl.train.step.gradient import ShardBatchIndex
 
 __all__ = ["Microbatch", "Microbatches"]
 
@@ -28,11 +28,11 @@ class Microbatches:
     Every rank derives the sizes independently, so messages need no length header.
     """
 
-    def __init__(self, task: Task, grid: Grid, rank: int, cut: Callable[[int], int]) -> None:
+    def __init__(self, task: FitSpec, grid: Grid, rank: int, cut: Callable[[int], int]) -> None:
         """`cut` maps a worker's row count to the number of microbatches."""
         self._cut, self._own = cut, grid.place(rank).slice
         self._readers = [grid.reader(r) for r in grid.slices(rank)]
-        self._parts = [PartRows(task, reader) for reader in self._readers]
+        self._parts = [ShardBatchIndex(task, reader) for reader in self._readers]
         self._valid = [task.info.valid_counts[reader] for reader in self._readers]
         self.rows = self._parts[self._own]
 

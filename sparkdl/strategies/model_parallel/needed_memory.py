@@ -10,11 +10,11 @@ from itertools import accumulate
 
 from sparkdl.nn.containers.sequential import Child
 
-__all__ = ["Kept", "NeededMemory"]
+__all__ = ["MemoryEstimator", "StageFootprint"]
 
 
 @dataclass(frozen=True)
-class Kept:
+class StageFootprint:
     """The buffers that a pipeline stage keeps in memory.
 
     Attributes:
@@ -29,7 +29,7 @@ class Kept:
 
 
 @dataclass(frozen=True)
-class NeededMemory:
+class MemoryEstimator:
     """Estimates the memory of any range of layers in constant time, using prefix sums.
 
     Attributes:
@@ -44,7 +44,7 @@ class NeededMemory:
     parameters: Sequence[float]
     remembered: Sequence[float]
 
-    def of(self, start: int, stop: int, kept: Kept, chunks: int = 1) -> float:
+    def of(self, start: int, stop: int, kept: StageFootprint, chunks: int = 1) -> float:
         """Estimate the bytes for layers start..stop, assuming that the stage has `chunks` similar chunks."""
         own, memories, outputs = (sums[stop] - sums[start] for sums in self._sums)
         activations = kept.rows * outputs

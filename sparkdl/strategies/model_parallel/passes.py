@@ -16,13 +16,13 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext
-from sparkdl.nn import Ctx, Exchange, SoftmaxCrossEntropy
+from sparkdl.nn import CommunicationHooks, Ctx, SoftmaxCrossEntropy
 from sparkdl.strategies.model_parallel.channels import AHEAD, ExpectedArray, StageChannel, StageChannels
-from sparkdl.strategies.model_parallel.classes import SlicedCrossEntropy
-from sparkdl.strategies.model_parallel.division import Division
+from sparkdl.strategies.model_parallel.classes import VocabParallelCrossEntropy
+from sparkdl.strategies.model_parallel.division import Partitioning
 from sparkdl.strategies.model_parallel.microbatches import Microbatches
 from sparkdl.strategies.model_parallel.rows import RowExchange
-from sparkdl.strategies.model_parallel.schedule import PIPELINE_SCHEDULES, Work
+from sparkdl.strategies.model_parallel.schedule import PIPELINE_SCHEDULES, PipelinePass
 from sparkdl.strategies.model_parallel.stage import Stage
 from sparkdl.train import Profile
 from sparkdl.train.step.gradient import DROPOUT
@@ -52,7 +52,7 @@ class StagePasses:
 
     def __init__(
         self,
-        division: Division,
+        division: Partitioning,
         stage: Stage,
         context: WorkerContext,
         links: StageChannels,
@@ -65,45 +65,45 @@ class StagePasses:
         self.microbatches = Microbatches(context.task, grid, rank, division.microbatches_of)
         self.waited_s = self.data_s = 0.0
         self.sharing = RowExchange(Subgroup(context.comm, grid.slices(rank))) if grid.tensor > 1 else None
-        self.classes: SlicedCrossEntropy | None = None
+        self.classes: VocabParallelCrossEntropy | None = None
         if stage.sliced:
             loss, (classes,) = context.task.model.loss, context.task.model.out_shape
             assert isinstance(loss, SoftmaxCrossEntropy)
             assert self.sharing is not None
-            self.classes = SlicedCrossEntropy(loss, classes, self.sharing)
+            self.classes = VocabParallelCrossEntropy(loss, classes, self.sharing)
         self._targets = context.worker.reader.train_batch(np.empty(0, np.int64))[1:]  # for shapes and dtypes
 
     @property
-    def shared_s(self) -> float:
+    def tensor_parallel_seconds(self) -> float:
         """Total seconds spent in tensor-parallel communication."""
         return 0.0 if self.sharing is None else self.sharing.seconds
 
-    def order(self, name: str, microbatches: int) -> list[Work]:
+    def order(self, name: str, microbatches: int) -> list[PipelinePass]:
         """List this rank's passes under the pipeline schedule `name`."""
         division = self.division
         return PIPELINE_SCHEDULES[name](self.place.stage, division.grid.pipeline, microbatches, division.chunks)
 
-    def begins(self, work: Work) -> bool:
+    def begins(self, work: PipelinePass) -> bool:
         """Return whether a pass covers the network's first chunk, which reads the input."""
         return self.place.stage == 0 and work.chunk == 0
 
-    def ends(self, work: Work) -> bool:
+    def ends(self, work: PipelinePass) -> bool:
         """Return whether a pass covers the network's last chunk, which computes the loss."""
         return self.place.stage + 1 == self.division.grid.pipeline and work.chunk + 1 == self.division.chunks
 
-    def exchange(self, counts: Sequence[int], last: bool = False) -> Exchange:
+    def exchange(self, counts: Sequence[int], last: bool = False) -> CommunicationHooks:
         """Build the communication hooks for a microbatch with per-rank row `counts`.
 
         `last` indicates that the gradients are complete after this pass.
         """
         if self.sharing is not None:
             self.sharing.begin(counts)
-        return Exchange(ready=self._ready if last else None, rows=self.sharing)
+        return CommunicationHooks(ready=self._ready if last else None, rows=self.sharing)
 
     def evaluate(self) -> Array:
         """Compute validation metric sums on the last stage; other stages return zeros."""
         task, params = self.context.task, self.context.run.params
-        sums, most = task.metrics.zeros(), task.model.rows_at_once(params.dtype)
+        sums, most = task.metrics.zeros(), task.model.inference_chunk_rows(params.dtype)
         pieces = self.microbatches.valid(most)
         order = [work for work in self.order("gpipe", len(pieces)) if work.kind == "forward"]
         with np.errstate(all="ignore"):
@@ -111,15 +111,15 @@ class StagePasses:
                 ctx = Ctx(keep=False, exchange=self.exchange(pieces[work.microbatch]))
                 z = self.stage.forward(params, work.chunk, x, ctx)[0]
                 if self.ends(work) and self.classes is not None:
-                    task.metrics.update_ranks(sums, *self.classes(z, y, w).told)
+                    task.metrics.update_ranks(sums, *self.classes(z, y, w).rank_metric_inputs)
                 elif self.ends(work):
                     task.metrics.update(sums, z, y, w)
                 else:
-                    self.send_on(z, y, w)
+                    self.send_activations(z, y, w)
         self.flush()
         return sums
 
-    def expect(self, work: Work, rows: int) -> Future[list[Array]]:
+    def expect(self, work: PipelinePass, rows: int) -> Future[list[Array]]:
         """Post the receive for `rows` rows of activations from the previous stage."""
         assert self.links.outputs_in is not None
         y, w = self._targets
@@ -134,12 +134,12 @@ class StagePasses:
         self.waited_s += time.perf_counter() - started
         return message
 
-    def send_on(self, z: Array, y: Array, w: Array | None) -> None:
+    def send_activations(self, z: Array, y: Array, w: Array | None) -> None:
         """Send a microbatch's activations, targets and sample weights to the next stage."""
         assert self.links.outputs_out is not None
         self._send(self.links.outputs_out, [z.astype(self.context.run.params.dtype, copy=False), y, w])
 
-    def send_back(self, dx: Array) -> None:
+    def send_input_gradient(self, dx: Array) -> None:
         """Send a microbatch's input gradient to the previous stage."""
         assert self.links.gradients_out is not None
         self._send(self.links.gradients_out, [dx.astype(self.context.run.params.dtype, copy=False)])
@@ -156,7 +156,9 @@ class StagePasses:
         channel.send([a for a in arrays if a is not None])
         self.waited_s += time.perf_counter() - started
 
-    def _valid_batches(self, order: Sequence[Work], pieces: Sequence[tuple[int, ...]], most: int) -> Iterator[Batch]:
+    def _valid_batches(
+        self, order: Sequence[PipelinePass], pieces: Sequence[tuple[int, ...]], most: int
+    ) -> Iterator[Batch]:
         worker, model, dtype = self.context.worker, self.context.task.model, self.context.run.params.dtype
         counts = [self.microbatches.count(piece) for piece in pieces]
         read = worker.reader.valid_chunks(most)
@@ -218,7 +220,7 @@ class UpdatePasses:
         """Number of microbatches in this step."""
         return len(self._microbatches)
 
-    def forward(self, work: Work, soon: bool) -> None:
+    def forward(self, work: PipelinePass, soon: bool) -> None:
         """Run a forward pass and send its outputs. `soon` means that the backward pass comes next."""
         stage, ctx, keep = self._stage, self._make_context(work), soon or not self._recompute
         x, y, w = self._get_input(work, ctx)
@@ -228,16 +230,16 @@ class UpdatePasses:
         if stage.ends(work):
             dz = self._compute_loss(work, z, y, w, ctx)
         else:
-            stage.send_on(z, y, w)
+            stage.send_activations(z, y, w)
         self._saved[work[1:]] = _SavedForBackward(x, cache if keep else None, dz)
 
-    def _compute_loss(self, work: Work, z: Array, y: Array, w: Array | None, ctx: Ctx) -> Array:
+    def _compute_loss(self, work: PipelinePass, z: Array, y: Array, w: Array | None, ctx: Ctx) -> Array:
         """Accumulate a microbatch's loss and metrics, and return the loss gradient."""
         task, classes = self._stage.context.task, self._stage.classes
         if classes is not None:
             with ctx.span("loss"):
                 result = classes(z, y, w)
-            task.metrics.update_ranks(self.metrics, *result.told)
+            task.metrics.update_ranks(self.metrics, *result.rank_metric_inputs)
             self.loss, self.weight, self.rows = self.loss + result.loss, self.weight + result.weight, self.rows + len(y)
             return result.dz
         mixed = self._stage.microbatches.rows.mixture(self._microbatches[work.microbatch].places, self._at[0])
@@ -249,7 +251,7 @@ class UpdatePasses:
         self.loss, self.weight, self.rows = self.loss + loss, self.weight + weight, self.rows + len(z)
         return dz
 
-    def backward(self, work: Work) -> None:
+    def backward(self, work: PipelinePass) -> None:
         """Run a backward pass and send the input gradient to the previous stage."""
         stage, (x, cache, dz) = self._stage, self._saved.pop(work[1:])
         params, chunk = self.params, work.chunk
@@ -264,9 +266,9 @@ class UpdatePasses:
             dx = stage.stage.backward(params, chunk, cache, dz, self._grad, ctx, chunk not in self._started)
         self._started.add(chunk)
         if not stage.begins(work):
-            stage.send_back(dx)
+            stage.send_input_gradient(dx)
 
-    def _get_input(self, work: Work, ctx: Ctx) -> Batch:
+    def _get_input(self, work: PipelinePass, ctx: Ctx) -> Batch:
         stage, worker = self._stage, self._stage.context.worker
         if not stage.begins(work):
             message = stage.received(self._inputs.popleft())
@@ -277,7 +279,7 @@ class UpdatePasses:
         stage.data_s += time.perf_counter() - started
         return stage.context.task.model.taken(x, stage.context.run.params.dtype), y, w
 
-    def _make_context(self, work: Work) -> Ctx:
+    def _make_context(self, work: PipelinePass) -> Ctx:
         stage, i = self._stage, work.microbatch
         place = work.chunk * stage.division.grid.pipeline + stage.place.stage
         seeds = (stage.context.task.training.seed, DROPOUT, *self._at, stage.reader, i, place)

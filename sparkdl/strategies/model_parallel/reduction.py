@@ -11,13 +11,13 @@ from sparkdl._typing import Array
 from sparkdl.backends.base import Endpoint
 from sparkdl.comm import Transport
 from sparkdl.comm.compress import Compressor, Uncompressed
-from sparkdl.comm.compress.base import finite
+from sparkdl.comm.compress.base import is_finite
 from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.reduce.overlap import BucketSize
 from sparkdl.optim.clip import norm
 from sparkdl.strategies.model_parallel.compression import StageCompression
-from sparkdl.strategies.model_parallel.division import Division
+from sparkdl.strategies.model_parallel.division import Partitioning
 from sparkdl.strategies.model_parallel.grid import Grid
 from sparkdl.strategies.model_parallel.group_sum import GroupSum
 from sparkdl.train import StepVector
@@ -35,7 +35,7 @@ class StageReduction:
 
     def __init__(
         self,
-        division: Division,
+        division: Partitioning,
         context: WorkerContext,
         together: Transport,
         bucket_mb: float | None,
@@ -66,11 +66,11 @@ class StageReduction:
             group.ready(path)
 
     @property
-    def is_spoilt(self) -> bool:
+    def has_nonfinite_gradient(self) -> bool:
         """Whether this rank's gradients are non-finite and would corrupt the compressor state."""
-        return self._compression is not None and not finite(self.sums.gradient)
+        return self._compression is not None and not is_finite(self.sums.gradient)
 
-    def add_up(self, step: int, spoilt: bool) -> Array | None:
+    def sum_over_ranks(self, step: int, spoilt: bool) -> Array | None:
         """Finish the reduction. Return the mean gradient if compression is on, and otherwise None.
 
         The loss and the weight in `sums` must already be reduced. `spoilt` means that some rank has a non-finite
@@ -78,7 +78,7 @@ class StageReduction:
         """
         if self._compression is None:
             for group in self._groups:
-                group.add_up(self.sums.sums)
+                group.sum_over_ranks(self.sums.sums)
             return None
         for group in self._groups:
             group.add_up_buffers(self.sums.sums)
@@ -87,9 +87,9 @@ class StageReduction:
             return self.sums.gradient
         return self._compression.mean(self.sums, step)
 
-    def step_over(self, seconds: float) -> None:
+    def record_step_time(self, seconds: float) -> None:
         """Record a step time for bucket size tuning. Collective."""
-        if self._size.step_over(seconds):
+        if self._size.record_step_time(seconds):
             self._rebuild_buckets()
 
     def square(self, grad: Array) -> float:
@@ -97,13 +97,13 @@ class StageReduction:
         length = norm(grad[self._counted])
         return length * length
 
-    def part_state(self) -> Mapping[str, Array]:
+    def partition_state(self) -> Mapping[str, Array]:
         """Return the per-parameter compressor state of this rank's partition."""
-        return {} if self._compression is None else self._compression.part_state()
+        return {} if self._compression is None else self._compression.partition_state()
 
-    def own_state(self) -> Mapping[str, Array]:
+    def per_rank_state(self) -> Mapping[str, Array]:
         """Return the compressor state that is not per parameter."""
-        return {} if self._compression is None else self._compression.own_state()
+        return {} if self._compression is None else self._compression.per_rank_state()
 
     def figures(self) -> dict[str, Any]:
         """Return the epoch's traffic metrics if gradients are compressed."""

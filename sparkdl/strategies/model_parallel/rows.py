@@ -10,7 +10,7 @@ from typing import Literal
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm import Transport, allgather, allreduce, alltoallv, cuts, reduce_scatter
+from sparkdl.comm import Transport, allgather, allreduce, alltoallv, chunk_bounds, reduce_scatter
 
 __all__ = ["RowExchange"]
 
@@ -92,7 +92,7 @@ class RowExchange:
         return slice(self._ends[t], self._ends[t + 1])
 
     def _slices(self, width: int) -> list[slice]:
-        ends = cuts(width, self._comm.size)
+        ends = chunk_bounds(width, self._comm.size)
         return [slice(ends[t], ends[t + 1]) for t in range(self._comm.size)]
 
     def _bounds(self, whole: Array) -> tuple[int, ...]:

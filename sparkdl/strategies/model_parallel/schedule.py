@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Literal, NamedTuple
 
-__all__ = ["PIPELINE_SCHEDULES", "Work", "gpipe", "held_at_once", "idle_share", "one_f_one_b"]
+__all__ = ["PIPELINE_SCHEDULES", "PipelinePass", "bubble_fraction", "count_peak_in_flight", "gpipe", "one_f_one_b"]
 
 
-class Work(NamedTuple):
+class PipelinePass(NamedTuple):
     """The forward or the backward pass of one microbatch through one of a worker's chunks of layers."""
 
     kind: Literal["forward", "backward"]
@@ -16,12 +16,12 @@ class Work(NamedTuple):
     chunk: int = 0
 
 
-def gpipe(stage: int, stages: int, microbatches: int, chunks: int = 1) -> list[Work]:
+def gpipe(stage: int, stages: int, microbatches: int, chunks: int = 1) -> list[PipelinePass]:
     """Schedule all forward passes, then all backward passes (Huang et al. 2019, arXiv:1811.06965)."""
     return _passes("forward", stages, microbatches, chunks) + _passes("backward", stages, microbatches, chunks)
 
 
-def one_f_one_b(stage: int, stages: int, microbatches: int, chunks: int = 1) -> list[Work]:
+def one_f_one_b(stage: int, stages: int, microbatches: int, chunks: int = 1) -> list[PipelinePass]:
     """Alternate forward and backward passes after a warm-up (Narayanan et al. 2021, arXiv:2104.04473).
 
     Stage s warms up with 2 (S - 1 - s) forward passes, plus (v - 1) S with v chunks, and holds at most one more
@@ -39,11 +39,14 @@ def one_f_one_b(stage: int, stages: int, microbatches: int, chunks: int = 1) -> 
     return order + backward[max(0, len(forward) - first) :]
 
 
-PIPELINE_SCHEDULES: Mapping[str, Callable[[int, int, int, int], list[Work]]] = {"1f1b": one_f_one_b, "gpipe": gpipe}
+PIPELINE_SCHEDULES: Mapping[str, Callable[[int, int, int, int], list[PipelinePass]]] = {
+    "1f1b": one_f_one_b,
+    "gpipe": gpipe,
+}
 """By name: (stage, stages, microbatches, chunks) -> the worker's passes in order."""
 
 
-def held_at_once(order: list[Work]) -> int:
+def count_peak_in_flight(order: list[PipelinePass]) -> int:
     """Return the peak number of forward passes that await their backward pass."""
     held = most = 0
     for work in order:
@@ -52,19 +55,19 @@ def held_at_once(order: list[Work]) -> int:
     return most
 
 
-def idle_share(stages: int, microbatches: int, chunks: int = 1) -> float:
+def bubble_fraction(stages: int, microbatches: int, chunks: int = 1) -> float:
     """Return the pipeline bubble fraction for balanced stages: (S - 1) / (v M + S - 1)."""
     return (stages - 1) / (chunks * microbatches + stages - 1)
 
 
-def _passes(kind: Literal["forward", "backward"], stages: int, microbatches: int, chunks: int) -> list[Work]:
+def _passes(kind: Literal["forward", "backward"], stages: int, microbatches: int, chunks: int) -> list[PipelinePass]:
     """List the passes in one direction, taking groups of S microbatches through each chunk in turn.
 
     All stages use this order, so messages arrive in the order of the posted receives.
     """
     turns = range(chunks) if kind == "forward" else range(chunks - 1, -1, -1)
     return [
-        Work(kind, i, chunk)
+        PipelinePass(kind, i, chunk)
         for group in range(0, microbatches, stages)
         for chunk in turns
         for i in range(group, min(group + stages, microbatches))

@@ -28,13 +28,13 @@ from sparkdl.nn import (
 )
 from sparkdl.nn.containers.sequential import Child
 from sparkdl.nn.initializers import Zeros
-from sparkdl.nn.layers._window import counted, marked
+from sparkdl.nn.layers._window import fill_masked, find_unmasked
 
-__all__ = ["HeadSlice", "InputSlice", "JoinedFeatures", "OutputSlice", "SlicedBlock"]
+__all__ = ["ColumnParallel", "GatherFeatures", "HeadParallelAttention", "RowParallel", "TensorParallelBlock"]
 
 
 @dataclass(frozen=True)
-class OutputSlice(Layer):
+class ColumnParallel(Layer):
     """A column-parallel layer with k local units: local rows (n, ...) -> feature shard (N, ..., k)."""
 
     layer: Layer
@@ -56,7 +56,7 @@ class OutputSlice(Layer):
 
 
 @dataclass(frozen=True)
-class InputSlice(Layer):
+class RowParallel(Layer):
     """A row-parallel layer: feature shard (N, ..., k) -> local rows (n, ..., units).
 
     `layer` has no bias, because the bias is added once after the reduction.
@@ -88,7 +88,7 @@ class InputSlice(Layer):
 
 
 @dataclass(frozen=True)
-class JoinedFeatures(Layer):
+class GatherFeatures(Layer):
     """Converts a feature shard (N, ..., k) to local rows with all features (n, ..., width)."""
 
     width: int
@@ -111,7 +111,7 @@ class _HeadCache(NamedTuple):
 
 
 @dataclass(frozen=True)
-class HeadSlice(Layer):
+class HeadParallelAttention(Layer):
     """Head-parallel attention: local rows (n, T, D) -> local rows (n, T, D).
 
     This worker computes `heads` of the heads in `whole`, of total width k: W (D, 3 k), b (3 k,), Wo (k, D), bo (D,).
@@ -130,9 +130,9 @@ class HeadSlice(Layer):
         return {name: spec._replace(shape=shapes[name]) for name, spec in self.whole.specs(in_shape).items()}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
-        keep = counted(x, self.whole.mask_value)
+        keep = find_unmasked(x, self.whole.mask_value)
         y, cache = self.attend(p, x, keep, ctx)
-        return marked(y, keep, self.whole.mask_value), cache
+        return fill_masked(y, keep, self.whole.mask_value), cache
 
     def attend(self, p: Params, x: Array, keep: Array | None, ctx: Ctx) -> tuple[Array, Any]:
         """Apply the local heads to all rows under the padding mask `keep`, and sum over the workers."""
@@ -147,7 +147,7 @@ class HeadSlice(Layer):
     def backward(self, p: Params, cache: Any, dy: Array, g: Grads, ctx: Ctx) -> Array:
         assert ctx.exchange.rows is not None
         if self.whole.bias:
-            g["bo"] += marked(dy, cache.keep, 0).sum(axis=(0, 1))
+            g["bo"] += fill_masked(dy, cache.keep, 0).sum(axis=(0, 1))
         dx = self._local_attention.backward(_without_bias(p), cache.inner, ctx.exchange.rows.gather(dy), g, ctx)
         return ctx.exchange.rows.sum_rows(dx) if ctx.dx else dy
 
@@ -157,7 +157,7 @@ class HeadSlice(Layer):
 
 
 @dataclass(frozen=True)
-class SlicedBlock(Container):
+class TensorParallelBlock(Container):
     """A transformer block whose attention and MLP are replaced by tensor-parallel layers."""
 
     block: TransformerBlock

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 
 from sparkdl._typing import Shape
-from sparkdl.comm import cuts
+from sparkdl.comm import chunk_bounds
 from sparkdl.distributed.state_parts import ParameterSlice
 from sparkdl.errors import ConfigError
 from sparkdl.nn import (
@@ -33,10 +33,16 @@ from sparkdl.nn import (
     TransformerBlock,
 )
 from sparkdl.nn.containers.sequential import Child
-from sparkdl.strategies.model_parallel.slices import HeadSlice, InputSlice, JoinedFeatures, OutputSlice, SlicedBlock
-from sparkdl.strategies.model_parallel.stage import Section
+from sparkdl.strategies.model_parallel.slices import (
+    ColumnParallel,
+    GatherFeatures,
+    HeadParallelAttention,
+    RowParallel,
+    TensorParallelBlock,
+)
+from sparkdl.strategies.model_parallel.stage import LayerRange
 
-__all__ = ["Splitting", "split_names"]
+__all__ = ["TensorParallelBuilder", "split_names"]
 
 OUTPUTS: dict[type[Layer], str] = {Dense: "units", Embedding: "dim", Conv2D: "filters"}
 """Layers that can be sharded by output, with the field that holds their output width."""
@@ -79,7 +85,7 @@ def split_names(children: Sequence[Child], patterns: Sequence[str], count: int) 
 
 
 @dataclass
-class Splitting:
+class TensorParallelBuilder:
     """Builds the tensor-parallel layers (`named`) and parameter `slices` of worker `number` out of `count`.
 
     After `finish`, the layers take and return local rows with all features.
@@ -118,19 +124,19 @@ class Splitting:
     def finish(self, name: str) -> None:
         """Append a layer that gathers sharded features, if needed, before the layer called `name`."""
         if self._width:
-            self.named.append((f"{name} input", JoinedFeatures(self._width)))
+            self.named.append((f"{name} input", GatherFeatures(self._width)))
             self._width = 0
 
     def _add_column_parallel(self, name: str, layer: Layer, in_shape: Shape) -> None:
         self._width = layer.out_shape(in_shape)[-1]
         at = self._local_range(self._width)
         narrow = replace(layer, **{OUTPUTS[type(layer)]: at.stop - at.start})  # type: ignore[type-var]
-        self.named.append((name, OutputSlice(narrow)))
+        self.named.append((name, ColumnParallel(narrow)))
         self._record_slices(name, layer.specs(in_shape), (..., at))
 
     def _add_row_parallel(self, name: str, layer: Layer) -> None:
         assert isinstance(layer, Dense | Conv2D)
-        self.named.append((name, InputSlice(replace(layer, bias=False), layer.bias)))
+        self.named.append((name, RowParallel(replace(layer, bias=False), layer.bias)))
         self._record_slices(name, ["W"], (..., self._local_range(self._width), slice(None)))
         self._width = 0
 
@@ -138,18 +144,18 @@ class Splitting:
         width = in_shape[1]
         if isinstance(layer, TransformerBlock):
             parts = layer.parts(width)
-            inner = Splitting(self.number, self.count, f"{self.prefix}{name}/")
+            inner = TensorParallelBuilder(self.number, self.count, f"{self.prefix}{name}/")
             inner._add_heads("attention", parts["attention"], in_shape)
-            mlp = Splitting(self.number, self.count, f"{self.prefix}{name}/mlp/")
+            mlp = TensorParallelBuilder(self.number, self.count, f"{self.prefix}{name}/mlp/")
             mlp.add(parts["mlp"].children(in_shape), frozenset({"dense_0"}))
             mlp.finish("mlp")
-            parts |= {"attention": inner.named[0][1], "mlp": Section(tuple(mlp.named))}
-            self.named.append((name, SlicedBlock(layer, tuple(parts.items()))))
+            parts |= {"attention": inner.named[0][1], "mlp": LayerRange(tuple(mlp.named))}
+            self.named.append((name, TensorParallelBlock(layer, tuple(parts.items()))))
             self.slices |= inner.slices | mlp.slices
             return
         assert isinstance(layer, MultiHeadAttention)
         at, each = self._local_range(layer.heads), width // layer.heads
-        self.named.append((name, HeadSlice(layer, at.stop - at.start)))
+        self.named.append((name, HeadParallelAttention(layer, at.stop - at.start)))
         self._record_slices(name, ["W"], (..., at, slice(None)), (width, 3, layer.heads, each))
         self._record_slices(name, ["Wo"], (at,), (layer.heads, each, width))
         if layer.bias:
@@ -162,7 +168,7 @@ class Splitting:
             self.slices[f"{self.prefix}{name}/{key}"] = ParameterSlice(at, shape)
 
     def _local_range(self, size: int) -> slice:
-        ends = cuts(size, self.count)
+        ends = chunk_bounds(size, self.count)
         return slice(ends[self.number], ends[self.number + 1])
 
 

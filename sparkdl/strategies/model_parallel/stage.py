@@ -14,11 +14,11 @@ from sparkdl.nn.containers.sequential import Chain, Child, run_backward, run_for
 from sparkdl.nn.gradients import Gradients, zero_untouched
 from sparkdl.nn.layout import Constants, Segment
 
-__all__ = ["Section", "Stage"]
+__all__ = ["LayerRange", "Stage"]
 
 
 @dataclass(frozen=True)
-class Section(Container):
+class LayerRange(Container):
     """Consecutive layers of a `Sequential`, with their original names."""
 
     named: tuple[tuple[str, Layer], ...]
@@ -55,7 +55,7 @@ class Stage:
         sliced: Whether the network's logits stay sharded by class.
     """
 
-    chunks: tuple[tuple[Section, Shape], ...]
+    chunks: tuple[tuple[LayerRange, Shape], ...]
     model: Model
     slices: Mapping[str, ParameterSlice] = field(default_factory=dict)
     sliced: bool = False

@@ -15,20 +15,20 @@ from sparkdl.comm.compress import Compressor, Uncompressed, break_even
 from sparkdl.data import Placement
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.reduce.overlap import MIB
-from sparkdl.distributed.reduce.reduction import from_zero
+from sparkdl.distributed.reduce.reduction import rebase_segments
 from sparkdl.distributed.state_parts import StateParts
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import COUNT, NATURAL, NON_NEGATIVE
 from sparkdl.simulate import SimulatedMode, SimulatedPipeline
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.compatibility import check_compatibility, check_fit
-from sparkdl.strategies.model_parallel.choice import counted_step_s, free_memory
-from sparkdl.strategies.model_parallel.division import Division
+from sparkdl.strategies.model_parallel.choice import estimate_step_seconds, free_memory
+from sparkdl.strategies.model_parallel.division import Partitioning
 from sparkdl.strategies.model_parallel.grid import Grid
 from sparkdl.strategies.model_parallel.schedule import PIPELINE_SCHEDULES
 from sparkdl.strategies.model_parallel.worker import ModelParallelSteps
 from sparkdl.strategies.peer import PeerStrategy
-from sparkdl.train import Loop, Task
+from sparkdl.train import FitSpec, Loop
 
 __all__ = ["ModelParallel"]
 
@@ -110,7 +110,7 @@ class ModelParallel(PeerStrategy):
         strategy, workers = super().plan(workers, slots)
         return strategy, workers or (replica if strategy is self and self.pipeline != "auto" else 0)
 
-    def workers_within(self, slots: int) -> int:
+    def max_workers_for_slots(self, slots: int) -> int:
         """Round the number of task slots down to complete model replicas."""
         return slots - slots % (self.stages * self.tensor)
 
@@ -118,7 +118,7 @@ class ModelParallel(PeerStrategy):
         """Assign data shards to the first-stage workers. See `Strategy.placement`."""
         return self._grid(workers).placement()
 
-    def check(self, task: Task, workers: int) -> None:
+    def check(self, task: FitSpec, workers: int) -> None:
         """Raise ConfigError unless the network can be partitioned within the memory limit."""
         check_fit(self, task)
         division = self._partition(task, workers)
@@ -128,7 +128,7 @@ class ModelParallel(PeerStrategy):
             layers = " and ".join(f"{net.named[0][0]} to {net.named[-1][0]}" for net, _ in stage.chunks)
             log.info("stage %d: %s, %s parameters", number, layers, f"{stage.layout.size:,}")
 
-    def state_parts(self, task: Task, workers: int) -> StateParts:
+    def state_parts(self, task: FitSpec, workers: int) -> StateParts:
         """Return the model partition of each rank."""
         return self._partition(task, workers).parts()
 
@@ -149,7 +149,7 @@ class ModelParallel(PeerStrategy):
                 stack.callback(shards.delete)
             chosen.train(loop, shards, backend)
 
-    def for_task(self, task: Task, workers: int) -> ModelParallel:
+    def for_task(self, task: FitSpec, workers: int) -> ModelParallel:
         """Resolve `pipeline="auto"` to the number of stages with the lowest estimated step time.
 
         Args:
@@ -167,13 +167,15 @@ class ModelParallel(PeerStrategy):
         check_fit(self, task)
         self._grid(workers)  # checks that `tensor` divides the workers
         least = 1 + (self.chunks > 1)
-        most = Division(task, Grid(1, least), chunks=self.chunks).most_stages
+        most = Partitioning(task, Grid(1, least), chunks=self.chunks).max_stages
         rows, by_step_time = task.training.batch_size * task.training.accumulate / workers, dict[float, ModelParallel]()
         for stages in range(least, min(most, workers) + 1):
             strategy = replace(self, pipeline=stages)
             if workers % (stages * self.tensor) == 0 and (division := strategy._partition(task, workers)).fits:
                 mode = strategy._describe_pipeline(division, workers, rows, division.counted)
-                by_step_time.setdefault(counted_step_s(division, mode), replace(strategy, cuts=division.found_cuts))
+                by_step_time.setdefault(
+                    estimate_step_seconds(division, mode), replace(strategy, cuts=division.stage_start_layers)
+                )
         if not by_step_time:
             raise self._make_memory_error(task, workers, range(least, most + 1))
         return by_step_time[min(by_step_time)]
@@ -190,7 +192,7 @@ class ModelParallel(PeerStrategy):
             self.stages, self.microbatches, self.tensor, self.asynchronous, bucket_bytes, self.compressor
         )
 
-    def simulated_for(self, task: Task, workers: int, rows: float, seconds: Mapping[str, float]) -> SimulatedMode:
+    def build_simulation(self, task: FitSpec, workers: int, rows: float, seconds: Mapping[str, float]) -> SimulatedMode:
         """Describe the actual stages of a model to the performance simulator.
 
         Args:
@@ -208,7 +210,7 @@ class ModelParallel(PeerStrategy):
         return self._describe_pipeline(self._partition(task, workers), workers, rows, seconds)
 
     def _describe_pipeline(
-        self, division: Division, workers: int, rows: float, seconds: Mapping[str, float]
+        self, division: Partitioning, workers: int, rows: float, seconds: Mapping[str, float]
     ) -> SimulatedMode:
         task, mode = division.task, self.simulated(workers)
         assert isinstance(mode, SimulatedPipeline)
@@ -216,7 +218,7 @@ class ModelParallel(PeerStrategy):
         message_bytes = division.largest_message * rows * self.stages / count * np.dtype(task.training.dtype).itemsize
         return replace(mode, microbatches=count, loads=loads, message_bytes=message_bytes)
 
-    def _check_compressor(self, division: Division) -> None:
+    def _check_compressor(self, division: Partitioning) -> None:
         """Reject a compressor without replicas, and warn if it would increase the traffic."""
         grid, training = division.grid, division.task.training
         if self.compressor == Uncompressed():
@@ -229,13 +231,13 @@ class ModelParallel(PeerStrategy):
         itemsize = np.dtype(training.dtype).itemsize
         for stage in map(division.stage, range(grid.pipeline)):
             for part, ranks in zip(stage.parts, (grid.data * grid.tensor, grid.data), strict=True):
-                trainable = from_zero([s for s in part if s.trainable])
+                trainable = rebase_segments([s for s in part if s.trainable])
                 size = trainable[-1].stop if trainable else 0
                 if warning := break_even(self.compressor, size, itemsize, ranks, trainable).warning:
                     log.warning("strategy.compressor: %s", warning)
                     return
 
-    def _make_memory_error(self, task: Task, workers: int, counts: range) -> ConfigError:
+    def _make_memory_error(self, task: FitSpec, workers: int, counts: range) -> ConfigError:
         """Build the error for a model that fits in memory with no available stage count."""
         doubled = [n for n in counts if n & (n - 1) == 0]
         fitting = (n for n in doubled if replace(self, pipeline=n)._partition(task, n * self.tensor).fits)
@@ -253,8 +255,8 @@ class ModelParallel(PeerStrategy):
     def _grid(self, workers: int) -> Grid:
         return Grid.over(workers, self.stages, self.tensor)
 
-    def _partition(self, task: Task, workers: int) -> Division:
-        division = Division(
+    def _partition(self, task: FitSpec, workers: int) -> Partitioning:
+        division = Partitioning(
             task,
             self._grid(workers),
             cuts=self.cuts,

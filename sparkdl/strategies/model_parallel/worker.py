@@ -15,11 +15,11 @@ from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.strategies.model_parallel.asynchronous import AsynchronousPasses
 from sparkdl.strategies.model_parallel.channels import StageChannels
-from sparkdl.strategies.model_parallel.division import Division
+from sparkdl.strategies.model_parallel.division import Partitioning
 from sparkdl.strategies.model_parallel.passes import StagePasses, UpdatePasses
 from sparkdl.strategies.model_parallel.reduction import StageReduction
 from sparkdl.train import Step, apply_update
-from sparkdl.train.update import OwnSlice
+from sparkdl.train.update import ParameterShard
 
 __all__ = ["ModelParallelSteps"]
 
@@ -33,7 +33,7 @@ class ModelParallelSteps(WorkerSteps):
 
     def __init__(
         self,
-        division: Division,
+        division: Partitioning,
         context: WorkerContext,
         recompute: bool,
         bucket_mb: float | None,
@@ -51,7 +51,7 @@ class ModelParallelSteps(WorkerSteps):
         self._reduction = StageReduction(division, context, self._sync_group, bucket_mb, compressor)
         context.own = {}  # free the restored compressor state of the whole stage
         self._sums = self._reduction.sums
-        self._own = OwnSlice(slice(0, self._sums.trainable), stage.layout.trainable_segments, self._norm)
+        self._own = ParameterShard(slice(0, self._sums.trainable), stage.layout.trainable_segments, self._norm)
         links = StageChannels.connect(grid, rank, context.new_group, ring=division.chunks > 1)
         self._passes = StagePasses(division, stage, context, links, self._reduction.ready)
         self._async_passes = (
@@ -65,7 +65,7 @@ class ModelParallelSteps(WorkerSteps):
         context, passes, sums, reduction = self.context, self._passes, self._sums, self._reduction
         started = time.perf_counter()
         passes.waited_s = passes.data_s = 0.0
-        shared_s = passes.shared_s
+        shared_s = passes.tensor_parallel_seconds
         if self._async_passes is None:
             update = UpdatePasses(passes, sums.sums, epoch, index, self._recompute)
             update.run()
@@ -73,15 +73,17 @@ class ModelParallelSteps(WorkerSteps):
             update = self._async_passes.run(epoch, index)
         busy_s = time.perf_counter() - started - passes.waited_s
         stopping = context.stop_request is not None
-        totals = np.array([update.loss, update.weight, update.rows, stopping, reduction.is_spoilt], np.float64)
+        totals = np.array(
+            [update.loss, update.weight, update.rows, stopping, reduction.has_nonfinite_gradient], np.float64
+        )
         recursive_doubling_allreduce(self._sync_group, totals)
         self._busy[passes.place.stage] += busy_s, time.perf_counter() - started
-        sums.set_figures(*totals[:3].tolist())
-        mean = reduction.add_up(context.run.step, bool(totals[4]))
-        exposed_s = time.perf_counter() - started - busy_s + passes.shared_s - shared_s
+        sums.set_totals(*totals[:3].tolist())
+        mean = reduction.sum_over_ranks(context.run.step, bool(totals[4]))
+        exposed_s = time.perf_counter() - started - busy_s + passes.tensor_parallel_seconds - shared_s
         summary = apply_update(context.task, context.run, sums, mean, self._own)
         context.record_time(started, passes.data_s, exposed_s)
-        reduction.step_over(time.perf_counter() - started)
+        reduction.record_step_time(time.perf_counter() - started)
         self._handle_stop_requests(index, float(totals[3]))
         return Step(summary, update.metrics, update.profile)
 
@@ -90,11 +92,11 @@ class ModelParallelSteps(WorkerSteps):
         self.allreduce(sums)
         return sums
 
-    def part_state(self) -> Mapping[str, Array]:
-        return self._reduction.part_state()
+    def partition_state(self) -> Mapping[str, Array]:
+        return self._reduction.partition_state()
 
-    def own_state(self) -> Mapping[str, Array]:
-        return self._reduction.own_state()
+    def per_rank_state(self) -> Mapping[str, Array]:
+        return self._reduction.per_rank_state()
 
     def figures(self) -> dict[str, Any]:
         """Return the epoch's timing metrics, including the idle fraction of each stage."""
@@ -116,7 +118,7 @@ class ModelParallelSteps(WorkerSteps):
         if self._async_passes is None:
             self.context.stop_if_requested(stop_requests)
         elif self._async_passes.drained:
-            self.agree()
+            self.sync_stop_decision()
         elif stop_requests:  # only first stages see rank 0's request
             self._async_passes.drain(index)
 

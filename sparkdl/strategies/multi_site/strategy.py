@@ -94,7 +94,7 @@ class _SiteSteps(WorkerSteps):
         super().__init__(context)
         rank, info = context.comm.rank, context.task.info
         if context.own:  # resume with this site's optimizer state, which its first rank saved
-            context.restore_own(_prefix_state(context.run.opt_state), next(s[0] for s in sites if rank in s))
+            context.restore_rank_state(_prefix_state(context.run.opt_state), next(s[0] for s in sites if rank in s))
         self._cell = cell = ServerCell(ParameterServer("bsp", servers=min(map(len, sites))), context, sites)
         shard = cell.node.shard
         copies = [] if shard is None else [site[cell.comm.rank] for site in sites]
@@ -134,7 +134,7 @@ class _SiteSteps(WorkerSteps):
     def optimizer_state(self) -> Mapping[str, Array]:
         return self._cell.node.optimizer_state()
 
-    def own_state(self) -> Mapping[str, Array]:
+    def per_rank_state(self) -> Mapping[str, Array]:
         return _prefix_state(self.optimizer_state()) if self._cell.index else {}
 
     def counts_own_skips(self) -> bool:

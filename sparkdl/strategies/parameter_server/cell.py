@@ -16,9 +16,9 @@ from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.worker.groups import NewGroup, WorkerGroup
 from sparkdl.nn import Layout
 from sparkdl.strategies.parameter_server.node import ServerNode
-from sparkdl.strategies.parameter_server.pusher import Pusher
+from sparkdl.strategies.parameter_server.pusher import GradientPusher
 from sparkdl.strategies.parameter_server.strategy import ParameterServer
-from sparkdl.train import Part, Step, StepSums
+from sparkdl.train import PartialResult, Step, StepSums
 
 STOP_CHECK_STEPS = 16  # cells share no clock, so they agree on stop requests at this interval
 
@@ -42,7 +42,7 @@ class ServerCell:
         context: WorkerContext,
         cells: Sequence[Sequence[int]],
         layout: Layout | None = None,
-        gradient: Callable[..., Part] | None = None,
+        gradient: Callable[..., PartialResult] | None = None,
     ) -> None:
         self.index = next(i for i, ranks in enumerate(cells) if context.comm.rank in ranks)
         self.comm = Subgroup(context.comm, cells[self.index])
@@ -52,9 +52,9 @@ class ServerCell:
         self._settings = replace(options.resolve(self._context), layout=layout)
         group = WorkerGroup(self.comm, new_group)
         self.node = ServerNode(self._settings, self._context, group)
-        self.pusher = Pusher(self._settings, self._context, self.node, group, gradient=gradient)
+        self.pusher = GradientPusher(self._settings, self._context, self.node, group, gradient=gradient)
 
-    def update(self, epoch: int, index: int) -> tuple[Part, StepSums]:
+    def update(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
         """Pull weights within the staleness bound, compute the gradient of one minibatch and push it."""
         self._context.spent_s = self._outer.spent_s  # replaced after every epoch
         clock, bound, started = self.pusher.clock, self._settings.lead, time.perf_counter()
@@ -66,8 +66,8 @@ class ServerCell:
         """Run `update` as a step that all ranks of the job take, and check for stop requests periodically."""
         part, sums = self.update(epoch, index)
         if self._context.run.step % STOP_CHECK_STEPS == 0:
-            steps.agree()
-        return Step(sums._replace(rows=self._context.task.rows_of(index)), part.metrics, part.profile)
+            steps.sync_stop_decision()
+        return Step(sums._replace(rows=self._context.task.rows_in_update(index)), part.metrics, part.profile)
 
     def pull_all(self) -> Array:
         """Pull the weights once the servers have applied every push. Collective over the cell."""

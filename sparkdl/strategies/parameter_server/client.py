@@ -12,13 +12,13 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm import Transport
-from sparkdl.comm.compress import Compressor, Forgetful, Uncompressed, generator_for
+from sparkdl.comm.compress import Compressor, Forgetful, Uncompressed, create_message_rng
 from sparkdl.comm.compress.memory import CompressorState
 from sparkdl.comm.transport.metered import Metered
-from sparkdl.strategies.parameter_server.factors import Factors
+from sparkdl.strategies.parameter_server.factors import GradientFactors
 from sparkdl.train import WorkingSet
 
-__all__ = ["TAG", "Answer", "Dtypes", "Request", "RequestKind", "ServerClient", "SliceClient", "remembers"]
+__all__ = ["TAG", "Dtypes", "PullReply", "Request", "RequestKind", "ServerClient", "SliceClient", "uses_error_feedback"]
 
 TAG = 0
 Dtypes = Mapping[str, np.dtype[np.generic]]  # dtype of each optimizer state vector
@@ -64,14 +64,14 @@ class Request(NamedTuple):
         return np.array(self, np.int64)
 
 
-class Answer(NamedTuple):
+class PullReply(NamedTuple):
     """The header of a pull reply: the server's progress, and whether the worker must stop at this clock."""
 
     progress: int
     stop: bool
 
 
-def remembers(compressor: Compressor) -> bool:
+def uses_error_feedback(compressor: Compressor) -> bool:
     """Return whether a compressor uses error feedback."""
     return compressor.memory != Forgetful()
 
@@ -93,14 +93,14 @@ class ServerClient(ABC):
         For a sparse push, `working` is the working set that `vec` covers.
         """
 
-    def pull(self, params: Array, clock: int, need: int, *, begins: bool, stop_request: bool = False) -> Answer:
+    def pull(self, params: Array, clock: int, need: int, *, begins: bool, stop_request: bool = False) -> PullReply:
         """Fill `params` once every server has reached progress `need`; return the first server's reply."""
         request = Request(RequestKind.PULL, clock=clock, need=need, begins=begins, stop_request=stop_request).array()
         pending = [self.meter.isend(rank, TAG, request) for rank in self._ranks]
         answers = []
         for k, rank in enumerate(self._ranks):
             self.meter.recv(rank, TAG, reply := np.empty(2, np.int64))
-            answers.append(Answer(int(reply[0]), bool(reply[1])))
+            answers.append(PullReply(int(reply[0]), bool(reply[1])))
             self._receive(k, params)
         for each in pending:
             each.wait()
@@ -117,7 +117,7 @@ class ServerClient(ABC):
         If `rows` is given, all other embedding rows are returned as zeros.
         """
 
-    def watch(self, clock: int, need: int, stop_request: bool) -> tuple[Answer, Array]:
+    def watch(self, clock: int, need: int, stop_request: bool) -> tuple[PullReply, Array]:
         """Wait until the first server reaches progress `need` or training stops at `clock`.
 
         Return the server's reply and the cumulative loss and sample weight, shape (2,).
@@ -126,7 +126,7 @@ class ServerClient(ABC):
         self.meter.isend(rank, TAG, request.array()).wait()
         self.meter.recv(rank, TAG, reply := np.empty(2, np.int64))
         self.meter.recv(rank, TAG, losses := np.empty(2))
-        return Answer(int(reply[0]), bool(reply[1])), losses
+        return PullReply(int(reply[0]), bool(reply[1])), losses
 
     def leave(self) -> None:
         """Tell all servers that this worker is disconnecting."""
@@ -150,14 +150,17 @@ class SliceClient(ServerClient):
         compressor: Compressor,
         memories: list[CompressorState],
         seed: int,
-        factors: Factors | None = None,
+        factors: GradientFactors | None = None,
         sums: bool = False,
     ) -> None:
         super().__init__(transport, first, len(bounds) - 1)
         self._parts = [slice(a, b) for a, b in pairwise(bounds)]
         self._n, self._compressor, self._seed = bounds[-1], compressor, seed
         self._plain, self._factors = compressor == Uncompressed() and factors is None, factors
-        self._asks_weight, self._error_feedback = sums and remembers(compressor), remembers(compressor)
+        self._asks_weight, self._error_feedback = (
+            sums and uses_error_feedback(compressor),
+            uses_error_feedback(compressor),
+        )
         self._residuals = memories
 
     def push(
@@ -207,5 +210,5 @@ class SliceClient(ServerClient):
             return self._factors.message(k, vec)
         if not divisor:
             return np.empty(0, np.uint8)
-        rng = generator_for(self._compressor, self._seed, self._sequence, self.meter.rank + k * self.meter.size)
+        rng = create_message_rng(self._compressor, self._seed, self._sequence, self.meter.rank + k * self.meter.size)
         return self._compressor.encode(vec / divisor if divisor != 1 else vec, self._residuals[k], rng)

@@ -11,9 +11,9 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.optim import Clip
 from sparkdl.optim.clip import clip_by_norm, clip_by_value, norm
-from sparkdl.strategies.parameter_server.weights import Contribution, WeightShard
+from sparkdl.strategies.parameter_server.weights import WeightShard, WorkerPush
 
-__all__ = ["REMEMBERED", "WholeClocks"]
+__all__ = ["REMEMBERED", "SynchronousShard"]
 
 REMEMBERED = 1024  # number of recent clocks whose losses are kept for late observers
 
@@ -30,7 +30,7 @@ class _PendingUpdate:
 
 
 @dataclass
-class WholeClocks(WeightShard):
+class SynchronousShard(WeightShard):
     """A server shard that applies one update per clock, averaged over the first `quorum` workers.
 
     Pushes are summed in worker order. Late pushes are dropped and early ones are queued. With `means`, pushes are
@@ -45,7 +45,7 @@ class WholeClocks(WeightShard):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._open: dict[int, list[Contribution]] = {}
+        self._open: dict[int, list[WorkerPush]] = {}
         self._expected: dict[int, dict[int, float]] = {}  # clock -> worker -> sample weight
         self._losses: deque[Array] = deque([self.losses.copy()], maxlen=REMEMBERED)  # cumulative, per clock
         self._closing: _PendingUpdate | None = None
@@ -75,7 +75,7 @@ class WholeClocks(WeightShard):
             return None
         return sum(known[each] for each in sorted(known)) if worker in known else 0.0
 
-    def take(self, c: Contribution) -> bool:
+    def take(self, c: WorkerPush) -> bool:
         expected = self._expected.get(c.clock)
         if c.clock < self.closed or (expected and c.worker not in expected):
             return False
@@ -106,7 +106,7 @@ class WholeClocks(WeightShard):
             if not self._finish(self._closing):
                 return
 
-    def _close(self, contributions: list[Contribution]) -> _PendingUpdate:
+    def _close(self, contributions: list[WorkerPush]) -> _PendingUpdate:
         first, *others = ordered = sorted(contributions, key=lambda c: c.worker)
         vec, numbers = self.part.total(ordered)
         buffers, weight, rows = first.buffers, first.weight, first.rows

@@ -15,10 +15,10 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.gradients import Fresh, add_product
+from sparkdl.nn.gradients import LazyAccumulator, add_product
 from sparkdl.nn.layout import Layout
 
-__all__ = ["FactorCodec", "Factors", "at_rows"]
+__all__ = ["FactorCodec", "GradientFactors", "align_bounds_to_rows"]
 
 DENSE = -1
 
@@ -54,7 +54,7 @@ class _Pair(NamedTuple):
         return 0.0 if squared_norm < 0 else squared_norm  # rounding can make the sum negative
 
 
-def at_rows(bounds: Sequence[int], layout: Layout) -> tuple[int, ...]:
+def align_bounds_to_rows(bounds: Sequence[int], layout: Layout) -> tuple[int, ...]:
     """Round shard boundaries to the nearest row of the weight matrix that contains them."""
 
     def align(at: int) -> int:
@@ -110,7 +110,7 @@ class FactorCodec:
                 at += target.size
 
 
-class Factors:
+class GradientFactors:
     """Collects weight gradients as factors during a backward pass.
 
     The factors of a shared layer are concatenated until the dense gradient would be smaller.
@@ -136,7 +136,7 @@ class Factors:
 
     def take(self, into: Any, x: Array, dy: Array) -> bool:
         """Store x and dy instead of their product; return False if the layer must form the product itself."""
-        g = into.array if isinstance(into, Fresh) else into
+        g = into.array if isinstance(into, LazyAccumulator) else into
         tensor = (g.ctypes.data - self._vec.ctypes.data) // self._vec.itemsize
         if tensor not in self._parts or tensor in self._formed:
             return False

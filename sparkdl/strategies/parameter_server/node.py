@@ -15,19 +15,19 @@ from sparkdl.backends.base import Endpoint
 from sparkdl.comm import CommError, Transport, allgather, broadcast
 from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext
-from sparkdl.distributed.reduce.reduction import named_memories
+from sparkdl.distributed.reduce.reduction import export_compressor_states
 from sparkdl.distributed.worker.groups import WorkerGroup
-from sparkdl.distributed.worker.work_queue import Service
+from sparkdl.distributed.worker.work_queue import ServiceThread
 from sparkdl.errors import TrainingError
 from sparkdl.optim import Clip
-from sparkdl.strategies.parameter_server.client import Answer, remembers
-from sparkdl.strategies.parameter_server.clocks import WholeClocks
+from sparkdl.strategies.parameter_server.client import PullReply, uses_error_feedback
+from sparkdl.strategies.parameter_server.clocks import SynchronousShard
 from sparkdl.strategies.parameter_server.server import ReplicaNeighbours
-from sparkdl.strategies.parameter_server.slices import WHOLE, ServerSettings, Slices
-from sparkdl.strategies.parameter_server.tables import TableSlices
+from sparkdl.strategies.parameter_server.slices import WHOLE, ContiguousSharding, ServerSettings
+from sparkdl.strategies.parameter_server.tables import RowWiseSharding
 from sparkdl.strategies.parameter_server.weights import (
-    Figures,
-    OnArrival,
+    AsynchronousShard,
+    PushStatistics,
     Replica,
     WeightShard,
     WeightSlice,
@@ -50,7 +50,9 @@ class ServerNode:
 
     def __init__(self, settings: ServerSettings, context: WorkerContext, group: WorkerGroup) -> None:
         self._settings, self._context, self._group = settings, context, group
-        self._slices = (TableSlices if TableSlices.suit(settings, context) else Slices)(settings, context, group)
+        self._slices = (RowWiseSharding if RowWiseSharding.is_applicable(settings, context) else ContiguousSharding)(
+            settings, context, group
+        )
         self.factors = self._slices.factors
         self._state_dtypes = (
             {} if settings.local else {name: slot.dtype for name, slot in context.run.opt_state.items()}
@@ -88,7 +90,7 @@ class ServerNode:
         clips = self._context.task.training.clip.norm is not None and not settings.local
         return clips and bool(settings.quorum) and settings.servers > 1
 
-    def _serve(self, comm: Transport, first: int) -> Service:
+    def _serve(self, comm: Transport, first: int) -> ServiceThread:
         """Start this rank's server."""
         settings, rank, m = self._settings, self._context.comm.rank, self._settings.servers
         self.shard = self._create_shard(self._slices.take(rank))
@@ -96,12 +98,14 @@ class ServerNode:
             before, after = (first + (rank + shift) % m for shift in (-1, 1))
             self._neighbours = ReplicaNeighbours(before, after, Replica(self._slices.take((rank - 1) % m)))
         others = [first + k for k in range(m) if k != rank] if self._shares_norms else []
-        return Service(self._slices.server(rank, first, self.shard, self._neighbours, others).serve, comm, "server")
+        return ServiceThread(
+            self._slices.server(rank, first, self.shard, self._neighbours, others).serve, comm, "server"
+        )
 
     @property
-    def tables(self) -> TableSlices | None:
+    def tables(self) -> RowWiseSharding | None:
         """The row-wise sharding if embedding tables are updated sparsely, and otherwise None."""
-        return self._slices if isinstance(self._slices, TableSlices) else None
+        return self._slices if isinstance(self._slices, RowWiseSharding) else None
 
     def push(
         self, vec: Array, clock: int, weight: float, rows: float, loss: float, working: WorkingSet | None = None
@@ -110,18 +114,18 @@ class ServerNode:
         if self._group.leads:
             self.client.push(vec, clock, weight, rows, loss, working)
 
-    def pull(self, params: Array, clock: int, need: int, *, begins: bool, stop_request: bool = False) -> Answer:
+    def pull(self, params: Array, clock: int, need: int, *, begins: bool, stop_request: bool = False) -> PullReply:
         """Pull the weights on the group leader and broadcast them to the worker group."""
-        reply, pulled = np.empty(2, np.int64), self._slices.pulled(params)
+        reply, pulled = np.empty(2, np.int64), self._slices.get_pull_buffer(params)
         if self._group.is_client:
             reply[:] = self.client.pull(pulled, clock, need, begins=begins, stop_request=stop_request)
         self._group.broadcast(reply, pulled)
         self._slices.accept(pulled, params)
-        return Answer(int(reply[0]), bool(reply[1]))
+        return PullReply(int(reply[0]), bool(reply[1]))
 
     def copy_pulled(self, params: Array, into: Array) -> None:
         """Copy the dense parameters, which every pull refreshes, from `params` to `into`."""
-        self._slices.accept(self._slices.pulled(params), into)
+        self._slices.accept(self._slices.get_pull_buffer(params), into)
 
     def pull_all(self, clock: int, need: int, rows: Array | None) -> Array:
         """Pull all weights once every server has reached progress `need`. Collective over the group.
@@ -145,9 +149,9 @@ class ServerNode:
             return state
         return self.client.slots(self._state_dtypes, WHOLE, rows)
 
-    def own_state(self) -> Mapping[str, Array]:
+    def per_rank_state(self) -> Mapping[str, Array]:
         """Return the per-rank state: error-feedback residuals and any local optimizer state."""
-        own = named_memories(self._slices.memories)
+        own = export_compressor_states(self._slices.memories)
         if self._settings.local:
             own |= {f"opt/{name}": slot for name, slot in self._context.run.opt_state.items()}
         return own
@@ -155,7 +159,7 @@ class ServerNode:
     def figures(self) -> dict[str, Any]:
         """Gather the epoch's staleness, dropped pushes and traffic. Collective."""
         comm, sent = self._context.comm, self.client.meter.sent_bytes + self._group.sent_bytes
-        stats = Figures()
+        stats = PushStatistics()
         if self.shard is not None:
             stats, self.shard.figures = self.shard.figures, stats
             self._write_trace(self.shard)
@@ -179,7 +183,7 @@ class ServerNode:
         self.client.meter.abort("another worker is lost")
         if self._service is not None:
             self._service.close()  # from here on nothing changes
-        exported = dict(self.own_state())
+        exported = dict(self.per_rank_state())
         if self.shard is not None:
             exported |= _export_shard(self._context.comm.rank, self.shard.part, self.shard.version)
         if self._neighbours is not None:
@@ -206,11 +210,11 @@ class ServerNode:
         trace: Any = [] if settings.trace else None
         if settings.quorum:
             clip = Clip() if settings.local else self._context.task.training.clip
-            means = remembers(settings.compressor)
-            return WholeClocks(
+            means = uses_error_feedback(settings.compressor)
+            return SynchronousShard(
                 part, workers, trace, quorum=settings.quorum, means=means, clip=clip, servers=settings.servers
             )
-        return OnArrival(part, workers, trace, damping=settings.damping, bounded=settings.lead is not None)
+        return AsynchronousShard(part, workers, trace, damping=settings.damping, bounded=settings.lead is not None)
 
     def _write_trace(self, shard: WeightShard) -> None:
         if shard.trace is None:

@@ -11,18 +11,18 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.worker.groups import WorkerGroup
-from sparkdl.nn import Exchange
+from sparkdl.nn import CommunicationHooks
 from sparkdl.optim.clip import norm
 from sparkdl.strategies.parameter_server.node import ServerNode
 from sparkdl.strategies.parameter_server.slices import ServerSettings
-from sparkdl.strategies.parameter_server.tables import TableSlices
-from sparkdl.train import Part, StepSums, StepVector, WorkingSet, apply_update
-from sparkdl.train.update import is_usable, learning_rate
+from sparkdl.strategies.parameter_server.tables import RowWiseSharding
+from sparkdl.train import PartialResult, StepSums, StepVector, WorkingSet, apply_update
+from sparkdl.train.update import check_finite_update, learning_rate
 
-__all__ = ["Pusher"]
+__all__ = ["GradientPusher"]
 
 
-class Pusher:
+class GradientPusher:
     """Computes and pushes one worker's gradients, or its weight changes over a window of local steps.
 
     Gradients are first summed within the worker group. With sparse embeddings, only the rows in use are transferred.
@@ -35,7 +35,7 @@ class Pusher:
         node: ServerNode,
         group: WorkerGroup,
         *,
-        gradient: Callable[..., Part] | None = None,
+        gradient: Callable[..., PartialResult] | None = None,
     ) -> None:
         self._gradient = gradient or context.worker.gradient
         self._layout = settings.layout or context.task.model.layout
@@ -43,7 +43,7 @@ class Pusher:
         self._sums = StepVector.empty(self._layout, context.run.params.dtype)
         self._factors = node.factors
         if self._factors is not None:
-            context.worker.exchange = Exchange(outer=self._factors.take)
+            context.worker.exchange = CommunicationHooks(outer=self._factors.take)
         self._working: WorkingSet | None = None  # the working set that `_sums` covers in a sparse step
         self._fetched = np.empty(0, np.int64)  # embedding rows fetched since the last pull
         self.rows = self._fetched  # embedding rows of the last minibatch
@@ -65,7 +65,7 @@ class Pusher:
             self.node.copy_pulled(self.context.run.params, self._from)
             self._window = StepSums(0.0, 0.0, 0, 0.0, 0.0)
 
-    def minibatch(self, epoch: int, index: int) -> tuple[Part, StepSums]:
+    def minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
         """Train on one minibatch, push if the window is complete, and increment `run.step`."""
         context, params, started = self.context, self.context.run.params, time.perf_counter()
         self.exposed_s = 0.0
@@ -101,7 +101,7 @@ class Pusher:
         self._push(change, window.weight, window.rows, window.loss)
         self.made = 0
 
-    def _look_up(self, tables: TableSlices, epoch: int, index: int) -> WorkingSet:
+    def _look_up(self, tables: RowWiseSharding, epoch: int, index: int) -> WorkingSet:
         """Fetch the embedding rows that a minibatch needs and return its working set."""
         own = self.context.worker.read_ahead(epoch, index)
         assert own is not None
@@ -129,7 +129,7 @@ class Pusher:
         loss, weight, rows = sums.loss, sums.weight, sums.rows
         if weight > 0 and self.group.leads:
             length = self._norm(sums.gradient) / weight if self.settings.quorum else self._normalize_and_clip()
-            if not is_usable(task, run, loss, length):
+            if not check_finite_update(task, run, loss, length):
                 sums.sums.fill(0)
                 weight, rows = 0.0, 0
         if self._factors is not None and not rows:

@@ -13,7 +13,7 @@ from sparkdl.distributed.recovery import METRIC_SUMS, SurvivorStates
 from sparkdl.distributed.reduce.reduction import MEMORY
 from sparkdl.strategies.parameter_server.node import PART
 from sparkdl.strategies.parameter_server.slices import WHOLE
-from sparkdl.train import Run
+from sparkdl.train import TrainState
 
 __all__ = ["AT", "RECENT", "restore"]
 
@@ -29,7 +29,7 @@ class _ShardCopy(NamedTuple):
     before: Mapping[str, Array]
 
 
-def restore(run: Run, survivors: SurvivorStates, servers: int, whole_clocks: bool) -> bool:
+def restore(run: TrainState, survivors: SurvivorStates, servers: int, whole_clocks: bool) -> bool:
     """Restore `run` from the surviving shards. Return False and change nothing if a shard is missing.
 
     With BSP, all shards roll back to the last clock that every server completed, at most one clock. The metric sums

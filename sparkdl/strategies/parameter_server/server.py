@@ -12,9 +12,9 @@ from sparkdl._typing import Array
 from sparkdl.comm import CommError, Transport
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.strategies.parameter_server.client import TAG, Request, RequestKind
-from sparkdl.strategies.parameter_server.clocks import WholeClocks
+from sparkdl.strategies.parameter_server.clocks import SynchronousShard
 from sparkdl.strategies.parameter_server.factors import FactorCodec
-from sparkdl.strategies.parameter_server.weights import Applied, Contribution, Replica, WeightShard
+from sparkdl.strategies.parameter_server.weights import AppliedUpdate, Replica, WeightShard, WorkerPush
 
 __all__ = ["ReplicaNeighbours", "Server"]
 
@@ -119,7 +119,7 @@ class Server:
             if kind == RequestKind.WATCH and request.stop_request:
                 self._stop.request()
         elif kind in (RequestKind.WEIGHT, RequestKind.SQUARES):
-            assert isinstance(shard, WholeClocks)
+            assert isinstance(shard, SynchronousShard)
             self._t.recv(rank, TAG, value := np.empty(1))
             if kind == RequestKind.SQUARES:
                 shard.add_squares(rank, request.clock, float(value[0]))
@@ -136,7 +136,7 @@ class Server:
 
     def _send_squares(self) -> None:
         """Send this shard's squared gradient norm to the other servers."""
-        if not isinstance(self._shard, WholeClocks) or self._shard.squares is None:
+        if not isinstance(self._shard, SynchronousShard) or self._shard.squares is None:
             return
         (clock, squares), self._shard.squares = self._shard.squares, None
         for rank in self._others:
@@ -156,7 +156,7 @@ class Server:
     def _send_weights(self) -> None:
         """Send waiting workers the total sample weight of their clock, once it is known."""
         for worker, clock in list(self._awaiting_weight.items()):
-            assert isinstance(self._shard, WholeClocks)
+            assert isinstance(self._shard, SynchronousShard)
             if (total := self._shard.total(worker, clock)) is not None:
                 del self._awaiting_weight[worker]
                 self._t.isend(worker, TAG, np.array([total]))
@@ -201,7 +201,7 @@ class Server:
         t.recv(rank, TAG, factor := np.empty(1))
         t.recv(rank, TAG, mean := np.empty(replica.part.params.size if request.need else 0, replica.part.params.dtype))
         t.recv(rank, TAG, buffers := np.empty_like(replica.part.buffers))
-        replica.follow(Applied(request.sequence, request.clock, float(factor[0]), mean, buffers))
+        replica.follow(AppliedUpdate(request.sequence, request.clock, float(factor[0]), mean, buffers))
         t.isend(rank, TAG, Request(RequestKind.COPIED, request.sequence).array())
 
     def _leave(self, present: list[int]) -> None:
@@ -209,7 +209,7 @@ class Server:
             for rank in present:
                 self._t.isend(rank, TAG, Request(RequestKind.LEAVE).array())  # no wait: the peer may be leaving too
 
-    def _receive_push(self, rank: int, request: Request) -> Contribution:
+    def _receive_push(self, rank: int, request: Request) -> WorkerPush:
         """Receive a push."""
         t, shard, codec = self._t, self._shard, self._codec
         params = shard.part.params
@@ -226,9 +226,9 @@ class Server:
                 codec.add_into(vec, message)
         return self._receive_trailer(rank, request, vec)
 
-    def _receive_trailer(self, rank: int, request: Request, vec: Array, numbers: Array | None = None) -> Contribution:
+    def _receive_trailer(self, rank: int, request: Request, vec: Array, numbers: Array | None = None) -> WorkerPush:
         """Receive the trailer of a push: buffers, sample weight, row count and loss."""
         buffers = self._shard.part.buffers
         self._t.recv(rank, TAG, rest := np.empty(buffers.size + 3, buffers.dtype))
         weight, rows, loss = rest[-3:].tolist()
-        return Contribution(rank, request.sequence, request.clock, vec, rest[:-3], weight, rows, loss, numbers)
+        return WorkerPush(rank, request.sequence, request.clock, vec, rest[:-3], weight, rows, loss, numbers)

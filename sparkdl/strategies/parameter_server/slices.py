@@ -13,18 +13,18 @@ from sparkdl._typing import Array
 from sparkdl.comm import Transport
 from sparkdl.comm.compress import Compressor, CompressorState, Uncompressed
 from sparkdl.distributed.context import WorkerContext
-from sparkdl.distributed.reduce.reduction import restore_memories
-from sparkdl.distributed.reduce.sharded_optimizer import segments_within, slice_bounds
+from sparkdl.distributed.reduce.reduction import restore_compressor_states
+from sparkdl.distributed.reduce.sharded_optimizer import clip_segments, slice_bounds
 from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.nn import Layout
 from sparkdl.nn.layout import Segment
 from sparkdl.strategies.parameter_server.client import ServerClient, SliceClient
-from sparkdl.strategies.parameter_server.factors import Factors, at_rows
+from sparkdl.strategies.parameter_server.factors import GradientFactors, align_bounds_to_rows
 from sparkdl.strategies.parameter_server.server import ReplicaNeighbours, Server
 from sparkdl.strategies.parameter_server.weights import Damping, Update, WeightShard, WeightSlice
-from sparkdl.train.update import rate_at
+from sparkdl.train.update import learning_rate_at
 
-__all__ = ["WHOLE", "ServerSettings", "Slices"]
+__all__ = ["WHOLE", "ContiguousSharding", "ServerSettings"]
 
 WHOLE = ("t",)  # optimizer state that is not sharded: the step counter
 
@@ -55,7 +55,7 @@ class ServerSettings:
     layout: Layout | None = field(default=None, kw_only=True)
 
 
-class Slices:
+class ContiguousSharding:
     """Splits the flat parameter vector into one contiguous shard per server; the first also holds the buffers.
 
     Attributes:
@@ -68,12 +68,12 @@ class Slices:
         layout, optimizer = settings.layout or context.task.model.layout, context.task.optimizer
         whole = settings.compressor != Uncompressed()  # some compressors need whole matrices
         self._bounds = slice_bounds(optimizer, layout, settings.servers, whole)
-        self.factors: Factors | None = None
+        self.factors: GradientFactors | None = None
         if settings.factors:
-            self._bounds = at_rows(self._bounds, layout)
-            self.factors = Factors(layout, self._bounds)
+            self._bounds = align_bounds_to_rows(self._bounds, layout)
+            self.factors = GradientFactors(layout, self._bounds)
         self._places = [slice(a, b) for a, b in pairwise(self._bounds)]
-        self._segments = [segments_within(layout, place) for place in self._places]
+        self._segments = [clip_segments(layout, place) for place in self._places]
         self.memories = self._restore_residuals(group) if whole else []
 
     def client(self, comm: Transport, first: int) -> ServerClient:
@@ -83,7 +83,7 @@ class Slices:
             comm, first, self._bounds, settings.compressor, self.memories, seed, self.factors, bool(settings.quorum)
         )
 
-    def pulled(self, params: Array) -> Array:
+    def get_pull_buffer(self, params: Array) -> Array:
         """Return the buffer that a pull fills."""
         return params
 
@@ -115,7 +115,9 @@ class Slices:
             return _add_to(params)
 
         def update(grad: Array, factor: float, step: int) -> None:
-            lr = rate_at(task, base + step, run.schedule_state)  # the schedule state changes only between epochs
+            lr = learning_rate_at(
+                task, base + step, run.schedule_state
+            )  # the schedule state changes only between epochs
             task.optimizer.step(params, grad, slots, lr * factor, segments)
 
         return update
@@ -128,7 +130,7 @@ class Slices:
             for part, segments in zip(self._places, self._segments, strict=True)
         ]
         together = 1 if settings.quorum else group.count
-        restore_memories(memories, context, group.leaders[0], context.task.rows_of(0) / together)
+        restore_compressor_states(memories, context, group.leaders[0], context.task.rows_in_update(0) / together)
         return memories
 
 

@@ -17,7 +17,7 @@ from sparkdl.strategies.parameter_server.recovery import restore
 from sparkdl.strategies.parameter_server.weights import Damping
 from sparkdl.strategies.parameter_server.worker import AsyncServerSteps, ClockSteps, ServerSettings
 from sparkdl.strategies.peer import PeerStrategy
-from sparkdl.train import Run, Task, Training
+from sparkdl.train import FitSpec, Training, TrainState
 
 __all__ = ["ParameterServer"]
 
@@ -74,7 +74,7 @@ class ParameterServer(PeerStrategy):
             raise ConfigError("Dedicated servers need an explicit count; got 0. Set strategy.servers to 1 or more.")
         check_compatibility(self)
 
-    def workers_within(self, slots: int) -> int:
+    def max_workers_for_slots(self, slots: int) -> int:
         """Return the usable worker count, or 0 if dedicated servers would take every slot."""
         return slots if slots > self._num_dedicated else 0
 
@@ -92,11 +92,11 @@ class ParameterServer(PeerStrategy):
         return self.servers if self.dedicated else 0
 
     @property
-    def whole_clocks(self) -> bool:
+    def is_bulk_synchronous(self) -> bool:
         """Whether updates are bulk-synchronous, combining one push from each worker."""
         return self.consistency == "bsp" or (self.consistency == "ssp" and self.staleness == 0)
 
-    def check(self, task: Task, workers: int) -> None:
+    def check(self, task: FitSpec, workers: int) -> None:
         """Raise ConfigError if there are too few workers for the servers, replicas or backup workers."""
         if self.servers > workers:
             raise ConfigError(f"strategy.servers must not exceed the {workers} workers; got {self.servers}.")
@@ -110,7 +110,7 @@ class ParameterServer(PeerStrategy):
 
     def simulated(self, workers: int) -> simulate.SimulatedMode:
         """Describe the parameter servers to the performance simulator. See `Strategy.simulated`."""
-        consistency = "bsp" if self.whole_clocks else self.consistency
+        consistency = "bsp" if self.is_bulk_synchronous else self.consistency
         return simulate.SimulatedServers(
             consistency,
             self.staleness,
@@ -121,9 +121,9 @@ class ParameterServer(PeerStrategy):
             colocated=not self.dedicated,
         )
 
-    def recover(self, run: Run, survivors: SurvivorStates) -> bool:
+    def recover(self, run: TrainState, survivors: SurvivorStates) -> bool:
         """Restore the shards of lost servers from their replicas. See `PeerStrategy.recover`."""
-        return self.replicate and restore(run, survivors, self.servers or survivors.size, self.whole_clocks)
+        return self.replicate and restore(run, survivors, self.servers or survivors.size, self.is_bulk_synchronous)
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
         """Create the bounded-staleness or asynchronous step implementation for one rank."""
@@ -140,8 +140,8 @@ class ParameterServer(PeerStrategy):
             factors=self._sends_factors(context.task.training),
             local=self.update_on == "workers",
             window=self.window,
-            quorum=self._count_groups(size) - self.backup if self.whole_clocks else 0,
-            lead=None if self.consistency == "async" else 0 if self.whole_clocks else self.staleness,
+            quorum=self._count_groups(size) - self.backup if self.is_bulk_synchronous else 0,
+            lead=None if self.consistency == "async" else 0 if self.is_bulk_synchronous else self.staleness,
             damping=self.damping,
             replicate=self.replicate,
             compressor=self.compressor,
@@ -150,7 +150,7 @@ class ParameterServer(PeerStrategy):
 
     def _sends_factors(self, training: Training) -> bool:
         plain = self.compressor == Uncompressed() and self.update_on == "servers" and self.group == 1
-        clipped_whole = training.clip.value is None or self.whole_clocks  # servers clip the full gradient
+        clipped_whole = training.clip.value is None or self.is_bulk_synchronous  # servers clip the full gradient
         return self.factors and plain and training.accumulate == 1 and clipped_whole
 
     def _count_groups(self, workers: int) -> int:

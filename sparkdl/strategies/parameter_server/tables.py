@@ -15,49 +15,49 @@ from sparkdl.comm.compress import Uncompressed
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.nn.layout import Segment
-from sparkdl.strategies.allreduce.sharded_embeddings import TableShards
+from sparkdl.strategies.allreduce.sharded_embeddings import EmbeddingShards
 from sparkdl.strategies.parameter_server.client import TAG, Dtypes, Request, RequestKind, ServerClient
 from sparkdl.strategies.parameter_server.server import ReplicaNeighbours, Server
-from sparkdl.strategies.parameter_server.slices import WHOLE, ServerSettings, Slices
-from sparkdl.strategies.parameter_server.weights import Contribution, Update, WeightShard, WeightSlice
+from sparkdl.strategies.parameter_server.slices import WHOLE, ContiguousSharding, ServerSettings
+from sparkdl.strategies.parameter_server.weights import Update, WeightShard, WeightSlice, WorkerPush
 from sparkdl.train import WorkingSet
 
-__all__ = ["TableClient", "TableServer", "TableSlice", "TableSlices"]
+__all__ = ["EmbeddingClient", "EmbeddingServer", "EmbeddingServerShard", "RowWiseSharding"]
 
 UpdateOf = Callable[[Array, dict[str, Array], Sequence[Segment]], Update]
 
 
-class TableSlices(Slices):
+class RowWiseSharding(ContiguousSharding):
     """Row-wise sharding over m servers: server k holds rows k, k + m, k + 2 m, ... of every parameter.
 
     A pull returns the dense parameters, and `fetch` returns embedding rows. `whole` is the working set of all rows, and
     `nothing` is the empty working set.
     """
 
-    _client: TableClient
+    _client: EmbeddingClient
 
     def __init__(self, settings: ServerSettings, context: WorkerContext, group: WorkerGroup) -> None:
         self._settings, self._context, self._group, self._base = settings, context, group, context.run.step
         self.factors, self.memories = None, []
         task = context.task
         assert task.tables is not None
-        self._shards = TableShards(task.model, task.tables, settings.servers, divided=True)
+        self._shards = EmbeddingShards(task.model, task.tables, settings.servers, divided=True)
         self.whole = WorkingSet(task.model, task.tables, np.arange(task.tables.bounds[-1]))
         self.nothing = WorkingSet(task.model, task.tables, np.empty(0, np.int64))
 
     @staticmethod
-    def suit(settings: ServerSettings, context: WorkerContext) -> bool:
+    def is_applicable(settings: ServerSettings, context: WorkerContext) -> bool:
         """Return whether sparse transfers apply. Compression and replication need contiguous shards."""
         plain = settings.compressor == Uncompressed() and not settings.replicate
         return plain and context.task.tables is not None
 
     def client(self, comm: Transport, first: int) -> ServerClient:
-        self._client = TableClient(comm, first, self._shards, self.whole)
+        self._client = EmbeddingClient(comm, first, self._shards, self.whole)
         return self._client
 
     def fetch(self, rows: Array, *into: Array) -> None:
         """Fetch embedding rows into full parameter vectors. Collective over the worker group."""
-        places, numbers = zip(*self._shards.by_rank(rows), strict=True)
+        places, numbers = zip(*self._shards.split_rows_by_rank(rows), strict=True)
         held = [rows[at] for at in places]
         ends = np.cumsum([self.whole.count(of_server) for of_server in held])
         values = np.empty(ends[-1], into[0].dtype)
@@ -69,28 +69,28 @@ class TableSlices(Slices):
             for of_server, piece in zip(held, pieces, strict=True):
                 self.whole.set_entries(vec, of_server, piece)
 
-    def pulled(self, params: Array) -> Array:
+    def get_pull_buffer(self, params: Array) -> Array:
         return self.whole.common(params)
 
     def accept(self, pulled: Array, params: Array) -> None:
-        self.whole.set_common(params, pulled)
+        self.whole.set_dense_entries(params, pulled)
 
     def server(
         self, k: int, clients: int, shard: WeightShard, neighbours: ReplicaNeighbours | None, others: Sequence[int]
     ) -> Server:
-        return TableServer(clients, shard, Uncompressed(), neighbours, others)
+        return EmbeddingServer(clients, shard, Uncompressed(), neighbours, others)
 
     def take(self, k: int) -> WeightSlice:
         run, part = self._context.run, self._shards.parts().parts[k]
         held = {} if self._settings.local else run.opt_state
         slots = {name: a.copy() if name in WHOLE else part.take(a) for name, a in held.items()}
-        return TableSlice(self._shards.held(k), part.take(run.params), slots, self._update)
+        return EmbeddingServerShard(self._shards.held(k), part.take(run.params), slots, self._update)
 
 
-class TableClient(ServerClient):
+class EmbeddingClient(ServerClient):
     """Client for servers with row-wise shards of sparse embedding tables."""
 
-    def __init__(self, transport: Transport, first: int, shards: TableShards, whole: WorkingSet) -> None:
+    def __init__(self, transport: Transport, first: int, shards: EmbeddingShards, whole: WorkingSet) -> None:
         super().__init__(transport, first, shards.size)
         self._shards, self._parts = shards, shards.parts().parts
         self._common = [shards.common(k) for k in range(shards.size)]
@@ -102,7 +102,7 @@ class TableClient(ServerClient):
         assert working is not None
         self._sequence += 1
         pending, common = [], working.common(vec)
-        pieces = zip(self._ranks, self._common, self._shards.by_rank(working.rows), strict=True)
+        pieces = zip(self._ranks, self._common, self._shards.split_rows_by_rank(working.rows), strict=True)
         for rank, part, (at, numbers) in pieces:
             own, n = part.take(common), part.own.num_trainable
             body = np.concatenate([own[:n], working.entries(vec, at)])
@@ -126,7 +126,9 @@ class TableClient(ServerClient):
             size = 1 if name in whole else self._parts[0].whole.num_trainable
             slot = state[name] = np.zeros(size, like[name])  # untouched pages use no memory
             common = np.empty(0 if name in whole else self._common[0].whole.num_trainable, like[name])
-            for rank, part, (at, numbers) in zip(self._ranks, self._common, self._shards.by_rank(rows), strict=True):
+            for rank, part, (at, numbers) in zip(
+                self._ranks, self._common, self._shards.split_rows_by_rank(rows), strict=True
+            ):
                 self._request_rows(rank, numbers, number)
                 if name in whole:
                     self.meter.recv(rank, TAG, slot)
@@ -136,7 +138,7 @@ class TableClient(ServerClient):
                 part.put(own[:n], common)
                 self._whole.set_entries(slot, rows[at], own[n:])
             if name not in whole:
-                self._whole.set_common(slot, common)
+                self._whole.set_dense_entries(slot, common)
         return state
 
     def _request_rows(self, rank: int, numbers: Array, slot: int = 0) -> None:
@@ -150,7 +152,7 @@ class TableClient(ServerClient):
         part.put(own, params)
 
 
-class TableSlice(WeightSlice):
+class EmbeddingServerShard(WeightSlice):
     """A server's row-wise shard, whose updates touch only the embedding rows that workers pushed.
 
     `held` is the shard's empty working set, and `vec` holds its parameters and buffers.
@@ -177,7 +179,7 @@ class TableSlice(WeightSlice):
             return values.reshape(-1).copy()
         return np.concatenate([self.whole.common(values), self.whole.entries(values, numbers)])
 
-    def total(self, contributions: Sequence[Contribution]) -> tuple[Array, Array | None]:
+    def total(self, contributions: Sequence[WorkerPush]) -> tuple[Array, Array | None]:
         working = self._held.joined([c.numbers for c in contributions if c.numbers is not None])
         vec = np.zeros(working.layout.num_trainable, self.params.dtype)
         common = np.zeros(self.common, vec.dtype)
@@ -185,7 +187,7 @@ class TableSlice(WeightSlice):
             assert c.numbers is not None
             common += c.vec[: self.common]
             working.add_entries(vec, np.searchsorted(working.rows, c.numbers), c.vec[self.common :])
-        working.set_common(vec, common)
+        working.set_dense_entries(vec, common)
         return vec, working.rows
 
     def step(self, mean: Array, buffers: Array, factor: float, step: int, numbers: Array | None = None) -> None:
@@ -201,7 +203,7 @@ class TableSlice(WeightSlice):
             working.put(slots[name], self.slots[name])
 
 
-class TableServer(Server):
+class EmbeddingServer(Server):
     """A server that also handles sparse pushes and row requests."""
 
     def _receive(self, rank: int, request: Request) -> None:
@@ -213,15 +215,15 @@ class TableServer(Server):
     def _send(self, rank: int, weights: Array) -> None:
         self._t.isend(rank, TAG, weights)
 
-    def _receive_push(self, rank: int, request: Request) -> Contribution:
+    def _receive_push(self, rank: int, request: Request) -> WorkerPush:
         part, numbers = self._slice, self._receive_indices(rank, request)
         length = part.common + part.whole.count(numbers)
         self._t.recv(rank, TAG, vec := np.empty(length, part.params.dtype))
         return self._receive_trailer(rank, request, vec, numbers)
 
     @property
-    def _slice(self) -> TableSlice:
-        assert isinstance(self._shard.part, TableSlice)
+    def _slice(self) -> EmbeddingServerShard:
+        assert isinstance(self._shard.part, EmbeddingServerShard)
         return self._shard.part
 
     def _receive_indices(self, rank: int, request: Request) -> Array:

@@ -16,16 +16,16 @@ import numpy as np
 from sparkdl._typing import Array
 
 __all__ = [
-    "Applied",
-    "Contribution",
+    "AppliedUpdate",
+    "AsynchronousShard",
     "Damping",
     "Event",
-    "Figures",
-    "OnArrival",
+    "PushStatistics",
     "Replica",
     "Update",
     "WeightShard",
     "WeightSlice",
+    "WorkerPush",
 ]
 
 Damping = Literal["staleness", "workers", "none"]
@@ -34,7 +34,7 @@ Update = Callable[[Array, float, int], None]
 """update(mean, factor, step): update the shard with the learning rate of `step`, scaled by `factor`."""
 
 
-class Contribution(NamedTuple):
+class WorkerPush(NamedTuple):
     """One push from a worker to a server.
 
     Attributes:
@@ -60,7 +60,7 @@ class Contribution(NamedTuple):
     numbers: Array | None = None
 
 
-class Applied(NamedTuple):
+class AppliedUpdate(NamedTuple):
     """An applied update, forwarded to the replica. `mean` is empty if the weights did not change."""
 
     version: int
@@ -71,7 +71,7 @@ class Applied(NamedTuple):
 
 
 @dataclass
-class Figures:
+class PushStatistics:
     """Per-epoch push statistics: applied and dropped counts, and total and maximum staleness."""
 
     counted: int = 0
@@ -97,7 +97,7 @@ class WeightSlice:
         """Copy the shard as [params | buffers] for a pull."""
         return np.concatenate((self.params, self.buffers))
 
-    def total(self, contributions: Sequence[Contribution]) -> tuple[Array, Array | None]:
+    def total(self, contributions: Sequence[WorkerPush]) -> tuple[Array, Array | None]:
         """Sum pushes, overwriting the first; return the sum and its embedding row indices, if sparse."""
         first, *others = contributions
         for c in others:
@@ -128,10 +128,10 @@ class WeightShard(ABC):
     part: WeightSlice
     workers: int
     trace: list[Event] | None = None
-    made: list[Applied] | None = None
+    made: list[AppliedUpdate] | None = None
     version: int = 0
     clocks: list[int] = field(init=False)
-    figures: Figures = field(default_factory=Figures)
+    figures: PushStatistics = field(default_factory=PushStatistics)
 
     def __post_init__(self) -> None:
         self.clocks = [0] * self.workers
@@ -151,10 +151,10 @@ class WeightShard(ABC):
         return 0
 
     @abstractmethod
-    def take(self, c: Contribution) -> bool:
+    def take(self, c: WorkerPush) -> bool:
         """Apply or queue a new push; return False if it is too late."""
 
-    def push(self, c: Contribution) -> bool:
+    def push(self, c: WorkerPush) -> bool:
         """Handle an incoming push and return whether it was accepted."""
         if c.sequence <= self._last[c.worker]:
             return False
@@ -195,7 +195,7 @@ class WeightShard(ABC):
         following = np.divide(buffers, rows, out=buffers) if rows > 0 else self.part.buffers.copy()
         self.version += 1
         if self.made is not None:
-            self.made.append(Applied(self.version, step, factor, mean.copy(), following))
+            self.made.append(AppliedUpdate(self.version, step, factor, mean.copy(), following))
         self.part.step(mean, following, factor, step, numbers)
 
     def _record_staleness(self, stale: int, counts: bool) -> None:
@@ -210,7 +210,7 @@ class WeightShard(ABC):
 
 
 @dataclass
-class OnArrival(WeightShard):
+class AsynchronousShard(WeightShard):
     """A server shard that applies each push immediately, scaled according to `damping`.
 
     Buffers come from the latest push. With `bounded`, pulls wait for the slowest worker (stale synchronous parallel).
@@ -224,7 +224,7 @@ class OnArrival(WeightShard):
         """The slowest worker's clock if staleness is bounded, and otherwise the total push count."""
         return min(self.clocks) if self.bounded else self.version
 
-    def take(self, c: Contribution) -> bool:
+    def take(self, c: WorkerPush) -> bool:
         stale = self.version - self._seen[c.worker]
         factor = {"staleness": 1 / (1 + stale), "workers": 1 / self.workers, "none": 1.0}[self.damping]
         mean, numbers = self.part.total([c]) if c.weight > 0 else (c.vec[:0], None)
@@ -239,7 +239,7 @@ class Replica:
     part: WeightSlice
     version: int = 0
 
-    def follow(self, applied: Applied) -> None:
+    def follow(self, applied: AppliedUpdate) -> None:
         """Replay the primary server's next update."""
         self.part.step(applied.mean, applied.buffers, applied.factor, applied.step)
         self.version = applied.version

@@ -15,11 +15,11 @@ from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.distributed.worker.work_queue import AsyncSteps
 from sparkdl.strategies.parameter_server.node import ServerNode
-from sparkdl.strategies.parameter_server.pusher import Pusher
+from sparkdl.strategies.parameter_server.pusher import GradientPusher
 from sparkdl.strategies.parameter_server.recovery import AT, RECENT
 from sparkdl.strategies.parameter_server.slices import ServerSettings
-from sparkdl.train import Part, Step, StepSums
-from sparkdl.train.sparse.dirty_rows import TableRows
+from sparkdl.train import PartialResult, Step, StepSums
+from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
 from sparkdl.train.update import learning_rate
 
 __all__ = ["AsyncServerSteps", "ClockSteps", "ServerSettings"]
@@ -31,7 +31,7 @@ class _ServerSteps(WorkerSteps):
     """Shared base of the bounded-staleness and asynchronous parameter server steps."""
 
     node: ServerNode
-    _pusher: Pusher
+    _pusher: GradientPusher
     _settings: ServerSettings
     _known: Array = np.zeros(2)  # sums of losses and weights of the pushes observed so far
 
@@ -51,11 +51,11 @@ class _ServerSteps(WorkerSteps):
     def counts_own_skips(self) -> bool:
         return self._pusher.group.leads
 
-    def changed_rows(self) -> TableRows | None:
+    def changed_rows(self) -> EmbeddingRowSelection | None:
         return None if self.node.tables is None else self.context.run.changed_rows()
 
-    def own_state(self) -> Mapping[str, Array]:
-        return self.node.own_state()
+    def per_rank_state(self) -> Mapping[str, Array]:
+        return self.node.per_rank_state()
 
     def survivor_state(self) -> Mapping[str, Array] | None:
         pusher = self._pusher
@@ -73,7 +73,7 @@ class _ServerSteps(WorkerSteps):
         if self.node.tables is not None:
             own = np.array([UNKNOWN]) if changed is None else changed.rows
             rows = reduce(np.union1d, allgatherv(self.context.comm, own))
-            run.note_changed(None if UNKNOWN in rows[:1] else rows)
+            run.mark_rows_changed(None if UNKNOWN in rows[:1] else rows)
             changed = run.changed_rows()
         return self.node.pull_all(self._pusher.clock, need, None if changed is None else changed.rows)
 
@@ -93,7 +93,7 @@ class ClockSteps(_ServerSteps):
         self.group = group = WorkerGroup(context.comm, context.new_group, settings.group, settings.dedicated)
         _restore_optimizer_state(settings, context, group)
         self.node = ServerNode(settings, context, group)
-        self._settings, self._pusher = settings, Pusher(settings, context, self.node, group)
+        self._settings, self._pusher = settings, GradientPusher(settings, context, self.node, group)
 
     def step(self, epoch: int, index: int) -> Step:
         return self._with_rows(self._train(epoch, index) if self.group.trains else self._observe(index))
@@ -161,7 +161,7 @@ class ClockSteps(_ServerSteps):
         return every is not None and self.context.run.step % every == 0
 
     def _count_rows(self, index: int, count: int) -> int:
-        return sum(self.context.task.rows_of(index + i) for i in range(count))
+        return sum(self.context.task.rows_in_update(index + i) for i in range(count))
 
     def _make_idle_step(self, count: int, index: int) -> Step:
         lr = learning_rate(self.context.task, self.context.run)
@@ -176,12 +176,12 @@ class AsyncServerSteps(_ServerSteps, AsyncSteps):
         super().__init__(context, WorkerGroup(context.comm, context.new_group, settings.group, settings.dedicated))
         _restore_optimizer_state(settings, context, self.group)
         self.node = ServerNode(settings, context, self.group)
-        self._settings, self._pusher = settings, Pusher(settings, context, self.node, self.group)
+        self._settings, self._pusher = settings, GradientPusher(settings, context, self.node, self.group)
 
     def step(self, epoch: int, index: int) -> Step:
         return self._with_rows(super().step(epoch, index))
 
-    def update(self, epoch: int, index: int) -> tuple[Part, StepSums]:
+    def update(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
         context, pusher, wait_started = self.context, self._pusher, time.perf_counter()
         if pusher.made == 0 or not self._settings.local:
             self.node.pull(context.run.params, pusher.clock, 0, begins=False)
@@ -210,4 +210,4 @@ class AsyncServerSteps(_ServerSteps, AsyncSteps):
 def _restore_optimizer_state(settings: ServerSettings, context: WorkerContext, group: WorkerGroup) -> None:
     """Restore the local optimizer state from the group leader's, if workers run the optimizer."""
     if settings.local:
-        context.restore_own({f"opt/{name}": slot for name, slot in context.run.opt_state.items()}, group.leader)
+        context.restore_rank_state({f"opt/{name}": slot for name, slot in context.run.opt_state.items()}, group.leader)

@@ -18,7 +18,7 @@ from typing import Any
 from sparkdl.errors import ConfigError
 from sparkdl.storage.files import Files, LocalFiles
 from sparkdl.train.callbacks.monitor import BestTracker, Monitor, MonitorMode
-from sparkdl.train.state import Run
+from sparkdl.train.state import TrainState
 
 __all__ = [
     "BestModel",
@@ -54,21 +54,21 @@ class Callback:
             name: Description of the phase.
         """
 
-    def begin(self, run: Run) -> None:
+    def begin(self, run: TrainState) -> None:
         """Called before the first step to reset the callback. When resuming, `load` is called next.
 
         Args:
             run: The training state.
         """
 
-    def resumed(self, run: Run) -> None:
+    def resumed(self, run: TrainState) -> None:
         """Called after `begin` and `load` when resuming, so that the callback can stop an already finished fit.
 
         Args:
             run: The training state restored from the checkpoint.
         """
 
-    def step_end(self, run: Run, logs: Logs) -> None:
+    def step_end(self, run: TrainState, logs: Logs) -> None:
         """Called after each update.
 
         Args:
@@ -76,7 +76,7 @@ class Callback:
             logs: The update's loss, lr, grad_norm and samples_per_s.
         """
 
-    def epoch_end(self, run: Run, logs: Logs) -> None:
+    def epoch_end(self, run: TrainState, logs: Logs) -> None:
         """Called after each epoch and its validation.
 
         Args:
@@ -84,14 +84,14 @@ class Callback:
             logs: The epoch's history record.
         """
 
-    def end(self, run: Run) -> None:
+    def end(self, run: TrainState) -> None:
         """Called when training ends without an error. It may overwrite `run.params` in place.
 
         Args:
             run: The training state.
         """
 
-    def failed(self, run: Run, error: BaseException) -> None:
+    def failed(self, run: TrainState, error: BaseException) -> None:
         """Called instead of `end` when training fails. The error is re-raised afterwards.
 
         Args:
@@ -130,7 +130,7 @@ class Callbacks(Callback):
         for callback in self.items.values():
             callback.phase(name)
 
-    def begin(self, run: Run) -> None:
+    def begin(self, run: TrainState) -> None:
         """Reset each callback, then restore its state from `run.callback_state`."""
         for name, callback in self.items.items():
             callback.begin(run)
@@ -139,19 +139,19 @@ class Callbacks(Callback):
             if run.step:
                 callback.resumed(run)
 
-    def step_end(self, run: Run, logs: Logs) -> None:
+    def step_end(self, run: TrainState, logs: Logs) -> None:
         for callback in self.items.values():
             callback.step_end(run, logs)
 
-    def epoch_end(self, run: Run, logs: Logs) -> None:
+    def epoch_end(self, run: TrainState, logs: Logs) -> None:
         for callback in self.items.values():
             callback.epoch_end(run, logs)
 
-    def end(self, run: Run) -> None:
+    def end(self, run: TrainState) -> None:
         for callback in self.items.values():
             callback.end(run)
 
-    def failed(self, run: Run, error: BaseException) -> None:
+    def failed(self, run: TrainState, error: BaseException) -> None:
         """Notify each callback of the error. Their own exceptions are only logged, so that they do not hide it."""
         for callback in self.items.values():
             try:
@@ -159,7 +159,7 @@ class Callbacks(Callback):
             except Exception as e:
                 log.warning("%s: %s", type(callback).__name__, e)
 
-    def collect(self, run: Run) -> None:
+    def collect(self, run: TrainState) -> None:
         """Copy each callback's state to `run.callback_state`, in preparation for a checkpoint.
 
         Args:
@@ -206,12 +206,12 @@ class EarlyStopping(Callback):
         self._best = BestTracker(self._monitor.sign)
         self._waited = 0
 
-    def begin(self, run: Run) -> None:
+    def begin(self, run: TrainState) -> None:
         """Prepare for a new fit. Raise ConfigError if the fit does not compute the monitored metric."""
         self._reset()
         self._monitor.begin(run)
 
-    def epoch_end(self, run: Run, logs: Logs) -> None:
+    def epoch_end(self, run: TrainState, logs: Logs) -> None:
         """Compare the metric with its best value, and stop training if patience has run out."""
         value = self._monitor.read(run, logs)
         if value is None:
@@ -222,13 +222,13 @@ class EarlyStopping(Callback):
         self._waited += 1
         self.resumed(run)
 
-    def resumed(self, run: Run) -> None:
+    def resumed(self, run: TrainState) -> None:
         """Stop training if patience has run out."""
         if self._waited >= self.patience:
             best = "none yet" if self._best.value is None else f"{self._best.value:.4g} in epoch {self._best.epoch}"
             run.stop(f"{self.monitor} has not improved for {self._waited} epochs (best: {best})")
 
-    def end(self, run: Run) -> None:
+    def end(self, run: TrainState) -> None:
         """Restore the best weights if `restore_best` is set."""
         self._best.restore(run)
 
@@ -259,18 +259,18 @@ class BestModel(Callback):
         self._monitor = Monitor(self.monitor, self.mode)
         self._best = BestTracker(self._monitor.sign)
 
-    def begin(self, run: Run) -> None:
+    def begin(self, run: TrainState) -> None:
         """Prepare for a new fit. Raise ConfigError if the fit does not compute the monitored metric."""
         self._best = BestTracker(self._monitor.sign)
         self._monitor.begin(run)
 
-    def epoch_end(self, run: Run, logs: Logs) -> None:
+    def epoch_end(self, run: TrainState, logs: Logs) -> None:
         """Copy the weights if this epoch is the best so far."""
         value = self._monitor.read(run, logs)
         if value is not None:
             self._best.offer(value, run)
 
-    def end(self, run: Run) -> None:
+    def end(self, run: TrainState) -> None:
         """Restore the best weights."""
         self._best.restore(run)
 
@@ -302,17 +302,17 @@ class StopAtValue(Callback):
     def __post_init__(self) -> None:
         self._monitor = Monitor(self.monitor, self.mode)
 
-    def begin(self, run: Run) -> None:
+    def begin(self, run: TrainState) -> None:
         """Prepare for a new fit. Raise ConfigError if the fit does not compute the monitored metric."""
         self._monitor.begin(run)
 
-    def epoch_end(self, run: Run, logs: Logs) -> None:
+    def epoch_end(self, run: TrainState, logs: Logs) -> None:
         """Stop training if the metric has reached the target value."""
         value = self._monitor.read(run, logs)
         if value is not None and self._monitor.sign * (value - self.value) >= 0:
             run.stop(f"{self.monitor} {value:.4g} has reached {self.value:.4g}")
 
-    def resumed(self, run: Run) -> None:
+    def resumed(self, run: TrainState) -> None:
         """Stop training if the checkpoint's last epoch had already reached the target value."""
         if run.step_in_epoch == 0 and len(run.history) and self.monitor in run.history[-1]:
             self.epoch_end(run, run.history[-1])
@@ -336,15 +336,15 @@ class TimeBudget(Callback):
             raise ConfigError(f"seconds must be a number > 0; got {self.seconds}.")
         self._start = time.monotonic()
 
-    def begin(self, run: Run) -> None:
+    def begin(self, run: TrainState) -> None:
         """Start the timer."""
         self._start = time.monotonic()
 
-    def step_end(self, run: Run, logs: Logs) -> None:
+    def step_end(self, run: TrainState, logs: Logs) -> None:
         """Stop the run when the time is used up."""
         self.resumed(run)
 
-    def resumed(self, run: Run) -> None:
+    def resumed(self, run: TrainState) -> None:
         """Stop training if the time budget is already used up."""
         if time.monotonic() - self._start >= self.seconds:
             run.stop(f"the time budget of {self.seconds:g} s is used up")
@@ -370,7 +370,7 @@ class HistoryFile(Callback):
     path: str | os.PathLike[str]
     files: Files = field(default_factory=LocalFiles)
 
-    def epoch_end(self, run: Run, logs: Logs) -> None:
+    def epoch_end(self, run: TrainState, logs: Logs) -> None:
         """Rewrite the history file. A failed write is logged and does not stop training."""
         history, path = run.history, os.fspath(self.path)
         if path.endswith(".csv"):

@@ -11,9 +11,9 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.errors import ConfigError
-from sparkdl.train.state import Run
+from sparkdl.train.state import TrainState
 
-__all__ = ["BestTracker", "Monitor", "MonitorMode", "direction"]
+__all__ = ["BestTracker", "Monitor", "MonitorMode", "improvement_sign"]
 
 MonitorMode = Literal["auto", "min", "max"]
 
@@ -21,7 +21,7 @@ HIGHER_IS_BETTER = ("accuracy", "auc", "f1", "precision", "r2", "recall", "top_"
 LOWER_IS_BETTER = ("deviance", "log_loss", "loss", "mae", "mse", "pinball", "rmse")
 
 
-def direction(monitor: str, mode: MonitorMode = "auto") -> int:
+def improvement_sign(monitor: str, mode: MonitorMode = "auto") -> int:
     """Return +1 if higher values of a metric are better and -1 if lower values are.
 
     Raises:
@@ -50,9 +50,9 @@ class Monitor:
     sign: int = field(init=False)
 
     def __post_init__(self) -> None:
-        self.sign = direction(self.name, self.mode)
+        self.sign = improvement_sign(self.name, self.mode)
 
-    def begin(self, run: Run) -> None:
+    def begin(self, run: TrainState) -> None:
         """Raise ConfigError if the fit is known not to compute the monitored metric."""
         if run.figures:
             self._check(run.figures)
@@ -64,7 +64,7 @@ class Monitor:
                 + (" Metrics that start with val_ require validation data." if self.name.startswith("val_") else "")
             )
 
-    def read(self, run: Run, logs: Mapping[str, Any]) -> float | None:
+    def read(self, run: TrainState, logs: Mapping[str, Any]) -> float | None:
         """Return the metric's value, or None if the epoch lacks it, for example because validation was skipped."""
         if self.name not in logs:
             self._check(run.figures or tuple(logs))
@@ -84,7 +84,7 @@ class BestTracker:
     epoch: int = 0
     params: Array | None = None
 
-    def offer(self, value: float, run: Run, min_delta: float = 0.0, keep: bool = True) -> bool:
+    def offer(self, value: float, run: TrainState, min_delta: float = 0.0, keep: bool = True) -> bool:
         """Record `value` and return True if it beats the best by over `min_delta`. `keep` also copies the weights."""
         if math.isnan(value) or (self.value is not None and self.sign * (value - self.value) <= min_delta):
             return False
@@ -93,7 +93,7 @@ class BestTracker:
             self.params = run.params.copy()
         return True
 
-    def restore(self, run: Run) -> None:
+    def restore(self, run: TrainState) -> None:
         """Copy the best weights, if any were kept, into `run.params`."""
         if self.params is not None:
             np.copyto(run.params, self.params)

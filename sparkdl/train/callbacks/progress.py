@@ -14,12 +14,12 @@ from typing import Any, TextIO
 from typing_extensions import Self
 
 from sparkdl.train.callbacks.base import Callback, Logs
-from sparkdl.train.state import Run
+from sparkdl.train.state import TrainState
 
-__all__ = ["Lines", "Progress", "epoch_line", "in_notebook", "is_watched", "shows_widgets"]
+__all__ = ["Progress", "ThrottledWriter", "format_epoch_line", "in_notebook", "is_interactive", "shows_widgets"]
 
 
-class Lines:
+class ThrottledWriter:
     """Writes progress lines at intervals that grow with the elapsed time.
 
     Attributes:
@@ -69,7 +69,7 @@ class Lines:
         self._last, self.count = time.monotonic(), self.count + 1
 
 
-def is_watched() -> bool:
+def is_interactive() -> bool:
     """Return whether the output goes to a notebook or a terminal."""
     return in_notebook() or sys.stderr.isatty()
 
@@ -114,7 +114,7 @@ class Progress(Callback):
         self, stream: TextIO | None = None, quiet: bool = False, interval_s: float = 10.0, rare: bool = False
     ) -> None:
         self.quiet = quiet
-        self._lines = Lines(stream, interval_s, rare)
+        self._lines = ThrottledWriter(stream, interval_s, rare)
         self._bar: Any = None
         self._status: _StatusTicker | None = None
         self._in_main_thread = True
@@ -124,14 +124,14 @@ class Progress(Callback):
         self._first_epoch = 0
 
     @classmethod
-    def among(cls, callbacks: Sequence[Callback]) -> Progress:
+    def find_or_create(cls, callbacks: Sequence[Callback]) -> Progress:
         """Return the `Progress` in `callbacks`, or create the default one for the current output stream.
 
         Args:
             callbacks: The callbacks passed to the fit.
         """
         existing = next((callback for callback in callbacks if isinstance(callback, cls)), None)
-        return existing or cls(rare=not is_watched())
+        return existing or cls(rare=not is_interactive())
 
     def __enter__(self) -> Self:
         if not self._depth:
@@ -168,21 +168,21 @@ class Progress(Callback):
             self._close()
             self._lines.begin_text()
 
-    def begin(self, run: Run) -> None:
+    def begin(self, run: TrainState) -> None:
         """Start the timer for the estimate of the remaining time."""
         if not self._depth:
             self._open()
         self._started = time.monotonic()
         self._first_epoch = self._reported_epoch = run.epoch
 
-    def resumed(self, run: Run) -> None:
+    def resumed(self, run: TrainState) -> None:
         """Report the epoch and step at which training resumes."""
         if not self.quiet and self._in_main_thread and run.epoch < run.epochs:
             self._close()
             within = f", after step {run.step_in_epoch}" if run.step_in_epoch else ""
             self._lines.offer(f"resuming in epoch {run.epoch + 1}{within}")
 
-    def step_end(self, run: Run, logs: Logs) -> None:
+    def step_end(self, run: TrainState, logs: Logs) -> None:
         """Advance the progress bar, or write a progress line if one is due."""
         if self.quiet or not self._in_main_thread:
             return
@@ -197,7 +197,7 @@ class Progress(Callback):
             total_suffix = f"/{run.steps_per_epoch}" if run.steps_per_epoch else ""
             self._lines.write(f"epoch {run.epoch + 1}  step {run.step_in_epoch}{total_suffix}  {_format_step(logs)}")
 
-    def epoch_end(self, run: Run, logs: Logs) -> None:
+    def epoch_end(self, run: TrainState, logs: Logs) -> None:
         """Write the epoch's summary line, subject to the rate limit."""
         self._close()
         spaced = (
@@ -212,15 +212,15 @@ class Progress(Callback):
         if run.epochs and done and run.stop_reason is None:
             left = (time.monotonic() - self._started) / done * (run.epochs - run.epoch)
         self._reported_epoch = run.epoch
-        self._lines.write(epoch_line(logs, run.epochs, left))
+        self._lines.write(format_epoch_line(logs, run.epochs, left))
 
-    def end(self, run: Run) -> None:
+    def end(self, run: TrainState) -> None:
         """Write the last epoch's line and the reason for an early stop, if any."""
         self._close()
         if self.quiet or (self._lines.rare and not self._lines.count):
             return
         if len(run.history) and self._reported_epoch != run.epoch:
-            self._lines.write(epoch_line(run.history[-1], run.epochs))
+            self._lines.write(format_epoch_line(run.history[-1], run.epochs))
         if run.stop_reason is not None and self._in_main_thread:
             self._lines.write(f"stopped after epoch {run.epoch}: {run.stop_reason}")
 
@@ -261,7 +261,7 @@ class _StatusTicker:
         self._clear()
 
 
-def epoch_line(logs: Mapping[str, Any], epochs: int = 0, left: float | None = None) -> str:
+def format_epoch_line(logs: Mapping[str, Any], epochs: int = 0, left: float | None = None) -> str:
     """Format an epoch's metrics, throughput and duration as one line. `left` is the remaining time in seconds.
 
     Example: `epoch  3/20  loss 0.1234  accuracy 0.967  val_loss 0.1410  1,234 samples/s  12.3 s  eta 0:01:10`.
@@ -308,7 +308,7 @@ def _format_duration(seconds: float) -> str:
     return f"{hours}:{minutes:02}:{s:02}"
 
 
-def _create_bar(stream: TextIO, run: Run) -> Any:
+def _create_bar(stream: TextIO, run: TrainState) -> Any:
     """Create a progress bar for the updates of the current epoch."""
     total_suffix = f"/{run.epochs}" if run.epochs else ""
     return _get_bar_class()(

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.train.sparse.dirty_rows import ROWS, TableRows
+from sparkdl.train.sparse.dirty_rows import ROWS, EmbeddingRowSelection
 
 __all__ = ["FullCheckpoint", "Increment", "hash_callback_arrays", "merge_increment"]
 
@@ -41,7 +41,7 @@ class FullCheckpoint:
     known: Mapping[str, str]
     _written: int = field(default=0, init=False)
 
-    def increment(self, arrays: Mapping[str, Array], rows: TableRows) -> Increment | None:
+    def increment(self, arrays: Mapping[str, Array], rows: EmbeddingRowSelection) -> Increment | None:
         """Build an increment with the changed embedding `rows`, or return None if a full checkpoint is due."""
         hashes = hash_callback_arrays(arrays)
         unchanged = [name for name, digest in hashes.items() if self.known.get(name) == digest]
@@ -63,7 +63,7 @@ def merge_increment(
         KeyError, ValueError: If the increment does not match the base.
     """
     builds_on = state["builds_on"]
-    rows = TableRows(state["layout"], builds_on["tables"], increment[ROWS])
+    rows = EmbeddingRowSelection(state["layout"], builds_on["tables"], increment[ROWS])
     return {name: base[name] for name in builds_on["same"]} | rows.put(increment, base)
 
 

@@ -28,12 +28,19 @@ from sparkdl.inputs import Inputs
 from sparkdl.nn import Layer, Loss, Model
 from sparkdl.nn.codec import decode_layer, decode_loss, encode
 from sparkdl.nn.layout import Constants
-from sparkdl.nn.transforms.quantize import int8_tensors, taken_apart
+from sparkdl.nn.transforms.quantize import int8_tensors, split_int8_tensors
 from sparkdl.storage.files import Files
-from sparkdl.storage.folders import publish_folder, published
-from sparkdl.storage.records import read_sealed, sealed
-from sparkdl.storage.tensors import check_seal, pack, seal, unpack
-from sparkdl.train.checkpoint.warm_start import ENCODERS, FORMAT_VERSION, MODEL, WEIGHTS, fill, read_encoders
+from sparkdl.storage.folders import find_published_folder, publish_folder
+from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
+from sparkdl.storage.tensors import compute_checksum, pack, unpack, verify_checksum
+from sparkdl.train.checkpoint.warm_start import (
+    ENCODERS,
+    FORMAT_VERSION,
+    MODEL,
+    WEIGHTS,
+    copy_tensors_into,
+    read_encoders,
+)
 from sparkdl.train.history import History
 from sparkdl.train.metrics import METRICS, Metric, decode_metric, encode_metric
 
@@ -117,14 +124,14 @@ def model_files(state: ModelState) -> dict[str, bytes]:
         "dtype": str(params.dtype),
         "data": state.data,
         "metrics": _encode_metrics(state.metrics),
-        "weights": seal(weights),
-        "history": seal(history),
+        "weights": compute_checksum(weights),
+        "history": compute_checksum(history),
     }
     contents = {WEIGHTS: weights, HISTORY: history}
     if state.encoders:
         contents[ENCODERS] = pack(state.encoders)
-        description["encoders"] = seal(contents[ENCODERS])
-    return contents | {MODEL: sealed(description)}
+        description["encoders"] = compute_checksum(contents[ENCODERS])
+    return contents | {MODEL: encode_checksummed_json(description)}
 
 
 def load_model(files: Files, path: str, layers: CustomLayers = None, losses: CustomLosses = None) -> ModelState:
@@ -140,7 +147,7 @@ def load_model(files: Files, path: str, layers: CustomLayers = None, losses: Cus
         ModelFormatError: If the folder is not a model, is corrupt, or has a newer format version.
     """
     for retries_left in reversed(range(READ_ATTEMPTS)):
-        folder = published(files, path, FILES)
+        folder = find_published_folder(files, path, FILES)
         try:
             return _load(files, folder, layers, losses)
         except FileNotFoundError as e:
@@ -156,11 +163,11 @@ def load_model(files: Files, path: str, layers: CustomLayers = None, losses: Cus
 
 def model_exists(files: Files, path: str) -> bool:
     """Return whether `path` exists, or holds a model whose replacement was interrupted."""
-    return files.exists(path) or published(files, path, FILES) != path
+    return files.exists(path) or find_published_folder(files, path, FILES) != path
 
 
 def _load(files: Files, path: str, layers: CustomLayers, losses: CustomLosses) -> ModelState:
-    record = read_sealed(files, posixpath.join(path, MODEL))
+    record = read_checksummed_json(files, posixpath.join(path, MODEL))
     check_format_version(record, FORMAT_VERSION, f"The model in {path}")
     if len(json.dumps(record["net"])) > MAX_NET_CHARS:
         raise InvalidValueError(f"the network description must have at most {MAX_NET_CHARS:,} characters")
@@ -174,13 +181,13 @@ def _load(files: Files, path: str, layers: CustomLayers, losses: CustomLosses) -
     max_bytes = model.layout.size * np.dtype(record["dtype"]).itemsize + HEADER_BYTES
     weights = _read_verified(files, posixpath.join(path, WEIGHTS), record["weights"], max_bytes)
     history = _read_verified(files, posixpath.join(path, HISTORY), record.get("history"), MAX_HISTORY_BYTES)
-    tensors, matrices = taken_apart(unpack(weights))
+    tensors, matrices = split_int8_tensors(unpack(weights))
     if matrices:
         if any(model.layout.shapes().get(name) != matrix.shape for name, matrix in matrices.items()):
             raise InvalidValueError(f"the int8 weights {', '.join(matrices)} do not match the network")
         model = replace(model, constants=Constants(matrices))
     params = np.empty(sum(t.size for t in tensors.values()), record["dtype"])  # bounded by the file size
-    fill(params, path, tensors, model.layout)
+    copy_tensors_into(params, path, tensors, model.layout)
     metrics = tuple(decode_metric(m) for m in record["metrics"])
     epochs, encoders = History.from_json(history.decode()), read_encoders(files, path, record)
     return ModelState(model, params, record["data"], metrics, epochs, record["created"], encoders=encoders)
@@ -192,7 +199,7 @@ def _read_verified(files: Files, path: str, expected: Mapping[str, Any] | None, 
         raise InvalidValueError(f"{path} has {size:,} bytes, more than the limit of {max_bytes:,}")
     data = files.read_bytes(path)
     if expected is not None:
-        check_seal(data, expected, "contents")
+        verify_checksum(data, expected, "contents")
     return data
 
 

@@ -12,9 +12,9 @@ from sparkdl._compat import check_format_version
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.storage.files import Files, NoFileError, list_folder
-from sparkdl.storage.folders import published
-from sparkdl.storage.records import read_sealed
-from sparkdl.storage.tensors import check_seal, unpack
+from sparkdl.storage.folders import find_published_folder
+from sparkdl.storage.records import read_checksummed_json
+from sparkdl.storage.tensors import unpack, verify_checksum
 from sparkdl.train.checkpoint.incremental import merge_increment
 
 __all__ = [
@@ -26,7 +26,7 @@ __all__ = [
     "Checkpoint",
     "checkpoint_names",
     "newest_checkpoint",
-    "step_of",
+    "parse_step",
 ]
 
 log = logging.getLogger(__name__)
@@ -82,12 +82,12 @@ def checkpoint_names(files: Files, folder: str, *, entries: list[str] | None = N
     """
     entries = list_folder(files, folder) if entries is None else entries
     matches = (re.fullmatch(r"(step-\d+)|\.(step-\d+)\.old-[0-9a-f]+", name) for name in entries)
-    return sorted({match[1] or match[2] for match in matches if match}, key=step_of, reverse=True)
+    return sorted({match[1] or match[2] for match in matches if match}, key=parse_step, reverse=True)
 
 
 def _read_checkpoint(files: Files, path: str) -> Checkpoint:
-    location = published(files, path, (STATE, TENSORS))
-    state = read_sealed(files, posixpath.join(location, STATE))
+    location = find_published_folder(files, path, (STATE, TENSORS))
+    state = read_checksummed_json(files, posixpath.join(location, STATE))
     check_format_version(state, FORMAT_VERSION, f"Checkpoint {path}")
     if missing := [name for name in REQUIRED_KEYS if name not in state]:
         raise InvalidValueError(f"{STATE} is missing the key {missing[0]!r}")
@@ -101,7 +101,7 @@ def _merge_with_base(
     """Read the base of an incremental checkpoint and return the merged tensors."""
     base = posixpath.join(posixpath.dirname(path), state["builds_on"]["name"])
     try:
-        base_tensors = _read_tensors(files, published(files, base, (STATE, TENSORS)), state["builds_on"])
+        base_tensors = _read_tensors(files, find_published_folder(files, base, (STATE, TENSORS)), state["builds_on"])
     except DAMAGED as e:
         raise InvalidValueError(f"the incremental checkpoint builds on {base}, which cannot be used: {e}") from e
     return merge_increment(state, increment, base_tensors)
@@ -109,10 +109,10 @@ def _merge_with_base(
 
 def _read_tensors(files: Files, location: str, seal: Mapping[str, Any]) -> dict[str, Array]:
     data = files.read_bytes(posixpath.join(location, TENSORS))
-    check_seal(data, seal)
+    verify_checksum(data, seal)
     return unpack(data)
 
 
-def step_of(name: str) -> int:
+def parse_step(name: str) -> int:
     """Parse the step number from a checkpoint name such as "step-00000120"."""
     return int(name.removeprefix("step-"))

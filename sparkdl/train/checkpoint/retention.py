@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 
 from sparkdl.storage.files import Files
 from sparkdl.storage.folders import publish_folder
-from sparkdl.storage.records import read_sealed
-from sparkdl.train.callbacks.monitor import MonitorMode, direction
-from sparkdl.train.checkpoint.reader import DAMAGED, STATE, TENSORS, checkpoint_names, step_of
+from sparkdl.storage.records import read_checksummed_json
+from sparkdl.train.callbacks.monitor import MonitorMode, improvement_sign
+from sparkdl.train.checkpoint.reader import DAMAGED, STATE, TENSORS, checkpoint_names, parse_step
 
 __all__ = ["SLACK_BYTES", "CheckpointFolder"]
 
@@ -64,12 +64,12 @@ class CheckpointFolder:
     def begin(self, step: int) -> None:
         """Mark checkpoints after the starting `step` as disposable: they are corrupt or from another run."""
         for name in self.names():
-            if step_of(name) > step:
+            if parse_step(name) > step:
                 self._summaries[name] = self._read_summary(name)._replace(score=-math.inf, own=False)
 
-    def can_build(self, name: str, base: str) -> bool:
+    def is_valid_base(self, name: str, base: str) -> bool:
         """Return whether `base` still exists and is older than the incremental checkpoint `name`."""
-        return step_of(base) < step_of(name) and self.files.exists(self.path(base, TENSORS))
+        return parse_step(base) < parse_step(name) and self.files.exists(self.path(base, TENSORS))
 
     def write(self, name: str, contents: Mapping[str, bytes], state: Mapping[str, Any]) -> None:
         """Write a checkpoint atomically, evicting older ones if the disk is full.
@@ -95,11 +95,11 @@ class CheckpointFolder:
                 self.files.delete(path)
         self._summaries[name] = summary
 
-    def tidy(self, newest: str) -> None:
+    def delete_expired(self, newest: str) -> None:
         """Delete expired checkpoints, temporary folders, and stale checkpoints with a step after `newest`."""
         entries = self.files.listdir(self.folder)
         names = checkpoint_names(self.files, self.folder, entries=entries)
-        past = [name for name in names if step_of(name) <= step_of(newest) and self._read_summary(name).own]
+        past = [name for name in names if parse_step(name) <= parse_step(newest) and self._read_summary(name).own]
         full = [name for name in past if self._read_summary(name).base is None]
         keep = {*past[: self.keep_last], *full[: self.keep_last], *self._find_best(past)}
         keep |= {base for name in keep if (base := self._read_summary(name).base) is not None}
@@ -114,7 +114,7 @@ class CheckpointFolder:
         last resumable checkpoint would still not free the `missing` bytes.
         """
         existing = [name for name in self.names() if name != base]
-        existing.sort(key=lambda name: step_of(name) > step_of(new) or not self._read_summary(name).own)
+        existing.sort(key=lambda name: parse_step(name) > parse_step(new) or not self._read_summary(name).own)
         needed = {self._read_summary(name).base for name in existing}
         evictable = [name for name in existing if name not in needed]
         last = {existing[0], self._read_summary(existing[0]).base} if existing else set()
@@ -133,7 +133,7 @@ class CheckpointFolder:
     def _read_summary(self, name: str) -> _Summary:
         if name not in self._summaries:
             try:
-                self._summaries[name] = self._summarize(read_sealed(self.files, self.path(name, STATE)))
+                self._summaries[name] = self._summarize(read_checksummed_json(self.files, self.path(name, STATE)))
             except DAMAGED:
                 self._summaries[name] = _Summary(-math.inf, None, own=False)
         return self._summaries[name]
@@ -142,6 +142,6 @@ class CheckpointFolder:
         base = state.get("builds_on")
         score = -math.inf
         if self.keep_best is not None and not state["run"]["step_in_epoch"] and state["history"]:
-            value = state["history"][-1].get(self.keep_best, math.nan) * direction(self.keep_best, self.mode)
+            value = state["history"][-1].get(self.keep_best, math.nan) * improvement_sign(self.keep_best, self.mode)
             score = -math.inf if math.isnan(value) else value
         return _Summary(score, None if base is None else base["name"])

@@ -13,11 +13,11 @@ import numpy as np
 from sparkdl._compat import check_format_version
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError, ModelFormatError
-from sparkdl.nn import Layout, take_weights
+from sparkdl.nn import Layout, copy_matching_weights
 from sparkdl.storage.files import Files
-from sparkdl.storage.folders import published
-from sparkdl.storage.records import read_sealed
-from sparkdl.storage.tensors import check_seal, seal, unpack
+from sparkdl.storage.folders import find_published_folder
+from sparkdl.storage.records import read_checksummed_json
+from sparkdl.storage.tensors import compute_checksum, unpack, verify_checksum
 
 __all__ = [
     "ENCODERS",
@@ -27,7 +27,7 @@ __all__ = [
     "SavedWeights",
     "VocabularyGrowth",
     "check_layout",
-    "fill",
+    "copy_tensors_into",
     "load_weights",
     "read_encoders",
     "read_weights",
@@ -51,7 +51,7 @@ class VocabularyGrowth(NamedTuple):
     classes: tuple[int, int] = (0, 0)
     values: frozenset[tuple[int, int]] = frozenset()
 
-    def explains(self, name: str, old: tuple[int, ...], new: tuple[int, ...]) -> bool:
+    def explains_shape_change(self, name: str, old: tuple[int, ...], new: tuple[int, ...]) -> bool:
         """Return whether new classes and category values account for a parameter's change of shape."""
         if len(old) != len(new) or old == new:
             return False
@@ -83,17 +83,17 @@ class SavedWeights(NamedTuple):
         """Copy the weights into `params` (layout.size,), in place.
 
         Entries for new classes and category values keep their initial values. So does the output layer if a standalone
-        file has none of the right size (see `nn.take_weights`).
+        file has none of the right size (see `nn.copy_matching_weights`).
 
         Raises:
             ModelFormatError: If the weights belong to a different network.
         """
         if self.data is not None:
-            fill(params, self.path, self.tensors, layout, grown)
+            copy_tensors_into(params, self.path, self.tensors, layout, grown)
             return
         _check_floats(self.path, {name: self.tensors[name] for name in layout.shapes() if name in self.tensors})
         try:
-            report = take_weights(layout, params, self.tensors)
+            report = copy_matching_weights(layout, params, self.tensors)
         except ValueError as e:
             raise ModelFormatError(f"{self.path} was written for another model. {e}") from e
         if report.left:
@@ -107,19 +107,19 @@ def read_weights(files: Files, path: str) -> SavedWeights:
         ModelFormatError: If the weights are missing, corrupt, quantized or in a newer format.
     """
     standalone = path.endswith(".safetensors")
-    folder = path if standalone else published(files, path, (MODEL, WEIGHTS))
+    folder = path if standalone else find_published_folder(files, path, (MODEL, WEIGHTS))
     name = path if standalone else posixpath.join(folder, WEIGHTS)
     try:
         raw, data, net, encoders = files.read_bytes(name), None, None, None
         if not standalone and files.exists(posixpath.join(folder, MODEL)):
-            record = read_sealed(files, posixpath.join(folder, MODEL))
+            record = read_checksummed_json(files, posixpath.join(folder, MODEL))
             check_format_version(record, FORMAT_VERSION, f"The model in {path}")
-            check_seal(raw, record["weights"])
+            verify_checksum(raw, record["weights"])
             data, net, encoders = record["data"], record["net"], read_encoders(files, folder, record)
         tensors = unpack(raw)
         if any(tensor.dtype == np.int8 for tensor in tensors.values()):
             raise InvalidValueError("int8 weights are for predictions only. Start from the unquantized model.")
-        return SavedWeights(name, tensors, seal(raw)["crc32"], data, net, encoders)
+        return SavedWeights(name, tensors, compute_checksum(raw)["crc32"], data, net, encoders)
     except FileNotFoundError as e:
         raise ModelFormatError(f"There are no weights in {path}: {name} does not exist.") from e
     except (OSError, KeyError, TypeError, ValueError, MemoryError) as e:
@@ -134,7 +134,7 @@ def read_encoders(files: Files, folder: str, record: Mapping[str, Any]) -> dict[
     if not files.exists(path) or files.size(path) != record["encoders"]["size"]:
         raise InvalidValueError(f"{ENCODERS} is missing or incomplete. Copy the whole model folder.")
     data = files.read_bytes(path)
-    check_seal(data, record["encoders"], "encoders")
+    verify_checksum(data, record["encoders"], "encoders")
     return unpack(data)
 
 
@@ -153,14 +153,14 @@ def load_weights(files: Files, path: str, layout: Layout, params: Array) -> None
     read_weights(files, path).fill(layout, params)
 
 
-def fill(
+def copy_tensors_into(
     params: Array, path: str, tensors: Mapping[str, Array], layout: Layout, grown: VocabularyGrowth = NO_GROWTH
 ) -> None:
     """Check that named tensors match the layout, then copy them into the flat vector `params`, in place."""
     shapes = {name: t.shape for name, t in tensors.items()}
     expected = {name: shape for name, shape in layout.shapes().items() if name in shapes}
     grown_shapes = shapes | {
-        name: shape for name, shape in expected.items() if grown.explains(name, shapes[name], shape)
+        name: shape for name, shape in expected.items() if grown.explains_shape_change(name, shapes[name], shape)
     }
     names = [*layout.shapes(), *sorted(tensors)]
     check_layout(path, {name: grown_shapes[name] for name in names if name in grown_shapes}, layout)

@@ -23,9 +23,9 @@ from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.nn import Layout
 from sparkdl.storage.files import Files
 from sparkdl.storage.lock import Lock
-from sparkdl.storage.records import sealed
-from sparkdl.storage.tensors import pack, seal, under
-from sparkdl.train.callbacks.monitor import MonitorMode, direction
+from sparkdl.storage.records import encode_checksummed_json
+from sparkdl.storage.tensors import compute_checksum, pack, select_prefix
+from sparkdl.train.callbacks.monitor import MonitorMode, improvement_sign
 from sparkdl.train.checkpoint.incremental import FullCheckpoint, Increment, hash_callback_arrays
 from sparkdl.train.checkpoint.reader import (
     FORMAT_VERSION,
@@ -38,7 +38,7 @@ from sparkdl.train.checkpoint.reader import (
 from sparkdl.train.checkpoint.retention import SLACK_BYTES, CheckpointFolder
 from sparkdl.train.checkpoint.warm_start import check_layout
 from sparkdl.train.history import History
-from sparkdl.train.state import Run, RunState, split_state
+from sparkdl.train.state import StateSnapshot, TrainState, split_state
 
 __all__ = ["Checkpoints"]
 
@@ -86,10 +86,10 @@ class Checkpoints:
             if value is not None and value < 1:
                 raise ConfigError(f"{name} must be an integer >= 1; got {value}.")
         if self.keep_best is not None:
-            direction(self.keep_best, self.mode)
+            improvement_sign(self.keep_best, self.mode)
         self._retention = CheckpointFolder(self.files, self.folder, self.keep_last, self.keep_best, self.mode)
 
-    def step_end(self, run: Run, updates: int = 1) -> None:
+    def step_end(self, run: TrainState, updates: int = 1) -> None:
         """Save a mid-epoch checkpoint if one became due during the last `updates` updates.
 
         Args:
@@ -99,7 +99,7 @@ class Checkpoints:
         if self._is_due(run, updates):
             self.save(run)
 
-    def epoch_end(self, run: Run, updates: int = 1) -> None:
+    def epoch_end(self, run: TrainState, updates: int = 1) -> None:
         """Save a checkpoint if one is due after this epoch or became due during the last `updates` updates.
 
         Args:
@@ -109,7 +109,7 @@ class Checkpoints:
         if self._is_due(run, updates) or (self.every_epochs is not None and run.epoch % self.every_epochs == 0):
             self.save(run)
 
-    def finish(self, run: Run) -> None:
+    def finish(self, run: TrainState) -> None:
         """Save the final checkpoint, unless this step has already been saved.
 
         Args:
@@ -118,7 +118,7 @@ class Checkpoints:
         if self._last_saved != (run.epoch, run.step):
             self.save(run)
 
-    def save(self, run: Run) -> None:
+    def save(self, run: TrainState) -> None:
         """Write a checkpoint of `run`, then delete expired checkpoints and any with a later step number.
 
         Args:
@@ -133,11 +133,11 @@ class Checkpoints:
             self._write(name, run)
             self._last_saved = run.epoch, run.step
             log.info("checkpoint written: %s", path)
-            self._retention.tidy(name)
+            self._retention.delete_expired(name)
         except OSError as e:
             log.warning("checkpoint %s could not be written; training continues without it: %s", path, e)
 
-    def _write(self, name: str, run: Run) -> None:
+    def _write(self, name: str, run: TrainState) -> None:
         """Write an incremental checkpoint if that is possible and cheaper, otherwise a full one."""
         arrays, state = _collect_tensors(run), self._build_state(run)
         increment = self._build_increment(name, run, arrays)
@@ -156,21 +156,21 @@ class Checkpoints:
             self._last_full = FullCheckpoint(name, checksum, hash_callback_arrays(arrays))
             run.marks.clear()
 
-    def _build_increment(self, name: str, run: Run, arrays: Mapping[str, Array]) -> Increment | None:
+    def _build_increment(self, name: str, run: TrainState, arrays: Mapping[str, Array]) -> Increment | None:
         rows, base = run.changed_rows(), self._last_full
-        if rows is None or base is None or not self._retention.can_build(name, base.name):
+        if rows is None or base is None or not self._retention.is_valid_base(name, base.name):
             return None
         return base.increment(arrays, rows)
 
     def _publish(self, name: str, arrays: Mapping[str, Array], state: Mapping[str, Any]) -> dict[str, int]:
         """Write a checkpoint's two files, and return the size and checksum of its tensor file."""
         data = pack(arrays)
-        checksum = seal(data)
+        checksum = compute_checksum(data)
         state = {**state, "tensors": checksum}
-        self._retention.write(name, {TENSORS: data, STATE: sealed(state, nan=True)}, state)
+        self._retention.write(name, {TENSORS: data, STATE: encode_checksummed_json(state, nan=True)}, state)
         return checksum
 
-    def begin(self, run: Run) -> None:
+    def begin(self, run: TrainState) -> None:
         """Scan the folder for existing checkpoints before the first step.
 
         Args:
@@ -193,7 +193,7 @@ class Checkpoints:
         """Read the newest intact checkpoint in the folder, or return None if there is none."""
         return newest_checkpoint(self.files, self.folder)
 
-    def restore(self, run: Run, found: Checkpoint | None = None, same: bool = True) -> bool:
+    def restore(self, run: TrainState, found: Checkpoint | None = None, same: bool = True) -> bool:
         """Load a checkpoint into the training state, in place.
 
         Args:
@@ -213,7 +213,7 @@ class Checkpoints:
             return False
         state, tensors = found.state, found.tensors
         check_layout(found.path, state["layout"], self.layout)
-        opt_state = under("opt/", tensors)
+        opt_state = select_prefix("opt/", tensors)
         if not same and opt_state.keys() != run.opt_state.keys():
             opt_state = run.opt_state
         _check_arrays(found.path, {"params": tensors["params"]} | opt_state, {"params": run.params} | run.opt_state)
@@ -221,8 +221,8 @@ class Checkpoints:
         others = {name: a for name, a in tensors.items() if not name.startswith("opt/")}
         if not same and state["schedule"].keys() != run.schedule_state.keys():
             state = state | {"schedule": run.schedule_state}
-        run.restore(RunState(others | {f"opt/{name}": slot for name, slot in opt_state.items()}, state))
-        run.callback_state = {k: v | under(f"callbacks/{k}/", tensors) for k, v in state["callbacks"].items()}
+        run.restore(StateSnapshot(others | {f"opt/{name}": slot for name, slot in opt_state.items()}, state))
+        run.callback_state = {k: v | select_prefix(f"callbacks/{k}/", tensors) for k, v in state["callbacks"].items()}
         run.history = History(state["history"])
         run.stop_reason = None
         if posixpath.dirname(found.path) == self.folder:
@@ -230,10 +230,10 @@ class Checkpoints:
         log.info("resuming from %s: epoch %d, step %d", found.path, run.epoch, run.step)
         return True
 
-    def _is_due(self, run: Run, updates: int) -> bool:
+    def _is_due(self, run: TrainState, updates: int) -> bool:
         return self.every_steps is not None and run.step % self.every_steps < updates
 
-    def _build_state(self, run: Run) -> dict[str, Any]:
+    def _build_state(self, run: TrainState) -> dict[str, Any]:
         return {
             "format_version": FULL_FORMAT,
             "versions": _get_versions(run.params),
@@ -263,7 +263,7 @@ def _compare_versions(checkpoint: Checkpoint, params: Array) -> None:
         )
 
 
-def _collect_tensors(run: Run) -> dict[str, Array]:
+def _collect_tensors(run: TrainState) -> dict[str, Array]:
     arrays = dict(run.state().arrays)
     for callback, state in run.callback_state.items():
         arrays |= split_state(f"callbacks/{callback}/", state)[0]

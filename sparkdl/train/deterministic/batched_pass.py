@@ -17,14 +17,14 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.compiled import enabled
-from sparkdl.compiled.blas import alike_rows
+from sparkdl.compiled.blas import batch_invariant_matmul
 from sparkdl.nn import Conv2D, Ctx, Dense, Layer, Model, Sequential
 from sparkdl.nn.containers._fusion import EXACT
 from sparkdl.nn.containers.sequential import run_backward, run_forward
-from sparkdl.nn.gradients import Fresh, Gradients, add_product, wanted, zero_untouched
+from sparkdl.nn.gradients import Gradients, LazyAccumulator, add_product, needs_gradient, zero_untouched
 from sparkdl.train.deterministic.tree_sum import Subtree, TreeSum
 
-__all__ = ["JointPass", "JointRows"]
+__all__ = ["BatchedPass", "VirtualWorkerBatch"]
 
 BY_ROWS = (Dense, Conv2D)  # layers with parameters whose output rows are independent
 ALIKE = ("im2row", "direct", "winograd2", "winograd4")  # batch-invariant convolution algorithms
@@ -33,7 +33,7 @@ BLOCK = 128  # weight rows per block, sized so that partial gradients stay in ca
 Judge = Callable[[Array], Array]  # maps a virtual worker's outputs to the loss gradient
 
 
-class JointRows(NamedTuple):
+class VirtualWorkerBatch(NamedTuple):
     """One virtual worker's share of a minibatch: inputs x (N, ...), context and loss gradient function."""
 
     number: int
@@ -42,7 +42,7 @@ class JointRows(NamedTuple):
     judge: Judge
 
 
-class JointPass:
+class BatchedPass:
     """Runs a `Sequential` for a subset of `count` virtual workers, each with at most `rows` rows."""
 
     def __init__(self, model: Model, count: int, rows: int) -> None:
@@ -52,7 +52,7 @@ class JointPass:
         self._batch_invariant: dict[int, bool] = {}  # by layer index
 
     @staticmethod
-    def pays(model: Model, dtype: str) -> bool:
+    def is_worthwhile(model: Model, dtype: str) -> bool:
         """Return whether batching helps: compiled kernels are on and batchable layers do most of the work."""
         if not isinstance(model.net, Sequential) or not enabled(dtype):
             return False
@@ -60,7 +60,7 @@ class JointPass:
         return 2 * sum(work for layer, work in works if isinstance(layer, BY_ROWS)) > sum(work for _, work in works)
 
     def run(
-        self, params: Array, parts: Sequence[JointRows], held: Sequence[int], sums: Mapping[Subtree, Array]
+        self, params: Array, parts: Sequence[VirtualWorkerBatch], held: Sequence[int], sums: Mapping[Subtree, Array]
     ) -> None:
         """Run forward and backward, writing one gradient sum (layout.size,) per subtree into `sums`.
 
@@ -81,7 +81,7 @@ class JointPass:
             self.named[place] = name, layer
         return layer
 
-    def is_alike(self, place: int, layer: Layer, p: Any, x: Array, rows: Sequence[slice]) -> bool:
+    def is_batch_invariant(self, place: int, layer: Layer, p: Any, x: Array, rows: Sequence[slice]) -> bool:
         """Return whether a layer's results are bitwise independent of batching. Probed once per layer."""
         if isinstance(layer, Conv2D) and layer.algorithm not in ALIKE:
             return False
@@ -101,9 +101,9 @@ class _PassState:
 
     def __init__(
         self,
-        joint: JointPass,
+        joint: BatchedPass,
         params: Array,
-        parts: Sequence[JointRows],
+        parts: Sequence[VirtualWorkerBatch],
         held: Sequence[int],
         sums: Mapping[Subtree, Any],
     ) -> None:
@@ -123,8 +123,10 @@ class _PassState:
         for place, (name, _) in enumerate(self.joint.named):
             layer = self.joint.layer(place, x.shape[1:], self.dtype.str)
             p, by_rows = self.p.get(name, {}), isinstance(layer, BY_ROWS)
-            with alike_rows() if by_rows else nullcontext():
-                if isinstance(layer, EXACT) or (by_rows and self.joint.is_alike(place, layer, p, x, self.rows)):
+            with batch_invariant_matmul() if by_rows else nullcontext():
+                if isinstance(layer, EXACT) or (
+                    by_rows and self.joint.is_batch_invariant(place, layer, p, x, self.rows)
+                ):
                     x, cache = run_forward(layer, p, x, self.parts[0].ctx.child(name))
                     self.caches.append(cache)
                     continue
@@ -139,7 +141,9 @@ class _PassState:
     def _backward(self, dy: Array) -> None:
         named, like = self.joint.named, next(iter(self.sums.values()))
         # Backpropagation stops at the first trainable layer, whose input gradient is not needed.
-        first = next((i for i, (name, _) in enumerate(named) if wanted(Gradients(like.get(name, {})))), len(named))
+        first = next(
+            (i for i, (name, _) in enumerate(named) if needs_gradient(Gradients(like.get(name, {})))), len(named)
+        )
         for place in reversed(range(first, len(named))):
             name, layer = named[place]
             p, cache, dx = self.p.get(name, {}), self.caches.pop(), place > first
@@ -150,7 +154,7 @@ class _PassState:
                 else:
                     self._backward_separately(name, layer, p, each, dy, False)
                 if dx:
-                    with alike_rows():
+                    with batch_invariant_matmul():
                         dy = self._input_gradient(name, layer, p, cache, dy)
             elif isinstance(cache, _SeparateCaches):
                 dy = self._backward_separately(name, layer, p, cache, dy, dx)
@@ -200,7 +204,7 @@ class _PassState:
             block = slice(at, at + BLOCK)
 
             def multiply(i: int, g: Any, block: slice = block) -> None:
-                add_product(Fresh(g["W"]), _flat(inputs[i])[:, block].T, _flat(dy[self.rows[i]]))
+                add_product(LazyAccumulator(g["W"]), _flat(inputs[i])[:, block].T, _flat(dy[self.rows[i]]))
 
             self._tree_reduce({first: {"W": each["W"][block]} for first, each in own.items()}, multiply)
 

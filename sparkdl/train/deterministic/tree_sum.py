@@ -12,7 +12,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 
-__all__ = ["Arrays", "Subtree", "TreeSum", "roots"]
+__all__ = ["Arrays", "Subtree", "TreeSum", "find_covered_subtrees"]
 
 Subtree = tuple[int, int]  # (level, index): over the terms [index 2^level, (index + 1) 2^level)
 Arrays = tuple[Array, ...]
@@ -54,7 +54,7 @@ class TreeSum:
         return total
 
 
-def roots(count: int, held: Iterable[int]) -> list[Subtree]:
+def find_covered_subtrees(count: int, held: Iterable[int]) -> list[Subtree]:
     """List, in sorted order, the maximal subtrees that the terms in `held` cover."""
     return sorted(TreeSum(count, {(0, i): () for i in held}).found)
 

@@ -10,23 +10,23 @@ from weakref import WeakKeyDictionary
 import numpy as np
 
 from sparkdl._typing import Array, Shape
-from sparkdl.compiled.blas import multiplies_alone, multiply_alone
+from sparkdl.compiled.blas import is_blas_single_threaded, limit_blas_threads
 from sparkdl.data import Placement
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Container, Layer
-from sparkdl.train.deterministic.batched_pass import JointPass, JointRows
-from sparkdl.train.deterministic.tree_sum import Arrays, TreeSum, roots
-from sparkdl.train.step.gradient import ShardWorker, Share
-from sparkdl.train.step.partial_result import Part
+from sparkdl.train.deterministic.batched_pass import BatchedPass, VirtualWorkerBatch
+from sparkdl.train.deterministic.tree_sum import Arrays, TreeSum, find_covered_subtrees
+from sparkdl.train.step.gradient import RowAssignment, ShardWorker
+from sparkdl.train.step.partial_result import PartialResult
 from sparkdl.train.step.vector import StepVector
 
-__all__ = ["VirtualWorkers", "who_computes"]
+__all__ = ["VirtualWorkers", "wrap_virtual_workers"]
 
 NONE = np.zeros(0)
 _cache: WeakKeyDictionary[ShardWorker, VirtualWorkers] = WeakKeyDictionary()
 
 
-def who_computes(worker: ShardWorker) -> ShardWorker | VirtualWorkers:
+def wrap_virtual_workers(worker: ShardWorker) -> ShardWorker | VirtualWorkers:
     """Return the `VirtualWorkers` of a shard if the fit uses them, and otherwise `worker` itself."""
     if worker.task.training.virtual_workers is None:
         return worker
@@ -63,50 +63,52 @@ class VirtualWorkers:
         placement = Placement.of(len(task.info.train_counts), ranges=self.count)
         ranges = reader.ranges(self.count)
         self._workers = [
-            ShardWorker(task, reader, Share(i, *ranges[i])) for i in placement.ranges_of(shard.share.number)
+            ShardWorker(task, reader, RowAssignment(i, *ranges[i])) for i in placement.ranges_of(shard.share.number)
         ]
-        if not multiplies_alone():
-            multiply_alone()
-        self._joint: JointPass | None = None
-        if task.training.accumulate == 1 and JointPass.pays(task.model, task.training.dtype):
-            self._joint = JointPass(task.model, self.count, -(-task.training.batch_size // self.count))
+        if not is_blas_single_threaded():
+            limit_blas_threads()
+        self._joint: BatchedPass | None = None
+        if task.training.accumulate == 1 and BatchedPass.is_worthwhile(task.model, task.training.dtype):
+            self._joint = BatchedPass(task.model, self.count, -(-task.training.batch_size // self.count))
 
-    def sums(self, params: Array, epoch: int, step: int) -> Part:
+    def sums(self, params: Array, epoch: int, step: int) -> PartialResult:
         """Compute one step's gradient sums as the terms of a `TreeSum`."""
         if self._joint is None:
             return self._sum(lambda worker: worker.gradient(params, epoch, step))
         groups = [group.tolist() for group in np.array_split(range(len(self._workers)), self._threads.count)]
         each = [[self._workers[i] for i in group] for group in groups if group]
-        results = self._threads.each(lambda group: self._run_batched(group, params, epoch, step), each)
-        total = functools.reduce(Part.plus, results)
+        results = self._threads.parallel_map(lambda group: self._run_batched(group, params, epoch, step), each)
+        total = functools.reduce(PartialResult.plus, results)
         return total._replace(data_s=total.data_s / len(each), work_s=total.work_s / len(each))
 
-    def evaluate(self, params: Array) -> Part:
+    def evaluate(self, params: Array) -> PartialResult:
         """Compute the validation metric sums as the terms of a `TreeSum`."""
         return self._sum(lambda worker: worker.evaluate(params))
 
-    def _sum(self, compute: Callable[[ShardWorker], Part]) -> Part:
+    def _sum(self, compute: Callable[[ShardWorker], PartialResult]) -> PartialResult:
         at_once = self._threads.count
-        total = Part(NONE, NONE, virtual=TreeSum(self.count))
-        for worker, part in zip(self._workers, self._threads.each(compute, self._workers), strict=True):
+        total = PartialResult(NONE, NONE, virtual=TreeSum(self.count))
+        for worker, part in zip(self._workers, self._threads.parallel_map(compute, self._workers), strict=True):
             term = TreeSum(self.count, {(0, worker.share.number): (part.vec, part.metrics)})
             total = total.plus(part._replace(vec=NONE, metrics=NONE, virtual=term))
         return total._replace(data_s=total.data_s / at_once, work_s=total.work_s / at_once)
 
-    def _run_batched(self, workers: Sequence[ShardWorker], params: Array, epoch: int, step: int) -> Part:
+    def _run_batched(self, workers: Sequence[ShardWorker], params: Array, epoch: int, step: int) -> PartialResult:
         """Compute the gradient sums of consecutive virtual workers in one batched pass."""
         assert self._joint is not None
         begun, layout, profile = time.perf_counter(), self._task.model.layout, workers[0].profile()
         held = [worker.share.number for worker in workers]
         length = StepVector.length(layout)
-        vecs = {subtree: np.empty(length, params.dtype) for subtree in roots(self.count, held)}
+        vecs = {subtree: np.empty(length, params.dtype) for subtree in find_covered_subtrees(self.count, held)}
         totals = {i: (np.zeros(length - layout.size, params.dtype), self._task.metrics.zeros()) for i in held}
-        rows = list[JointRows]()
+        rows = list[VirtualWorkerBatch]()
         for worker in workers:
             for index in worker.rows.of(epoch, step):
                 if len(index):
                     x, loss_gradient = self._load_batch(worker, index, epoch, totals[worker.share.number])
-                    rows.append(JointRows(worker.share.number, x, worker.context(epoch, step, profile), loss_gradient))
+                    rows.append(
+                        VirtualWorkerBatch(worker.share.number, x, worker.context(epoch, step, profile), loss_gradient)
+                    )
         data_s = time.perf_counter() - begun
         with np.errstate(all="ignore"):  # non-finite values are checked once, after the reduction
             self._joint.run(params, rows, held, vecs)
@@ -115,7 +117,7 @@ class VirtualWorkers:
         for subtree, (tail, metrics) in metric_sums.found.items():
             vecs[subtree][layout.size :] = tail
             terms.found[subtree] = vecs[subtree], metrics
-        return Part(NONE, NONE, data_s, profile, time.perf_counter() - begun, virtual=terms)
+        return PartialResult(NONE, NONE, data_s, profile, time.perf_counter() - begun, virtual=terms)
 
     def _load_batch(
         self, worker: ShardWorker, index: Array, epoch: int, totals: Arrays

@@ -49,7 +49,7 @@ class Metric(ABC):
     def result(self, acc: Array) -> float | list[Any]:
         """Compute the metric's value from the accumulator `acc`."""
 
-    def tells(self, acc: Array) -> bool:
+    def is_informative(self, acc: Array) -> bool:
         """Return whether the metric is informative for the accumulated rows. AUC, for one, needs both classes."""
         return True
 

@@ -329,7 +329,7 @@ class AUC(Metric):
         below = np.cumsum(negative) - negative / 2
         return ratio(positive @ below, pairs) if pairs else 0.5
 
-    def tells(self, acc: Array) -> bool:
+    def is_informative(self, acc: Array) -> bool:
         """Return whether both classes occur among the accumulated rows."""
         negative, positive = acc.reshape(2, -1).sum(axis=1)
         return bool(negative and positive)

@@ -12,9 +12,9 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array, Shape
-from sparkdl.codec import Named, Schema
+from sparkdl.codec import NamedVariants, Schema
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn import BinaryCrossEntropy, Loss, Standardized, plain_loss
+from sparkdl.nn import BinaryCrossEntropy, Loss, Standardized, unwrap_loss
 from sparkdl.nn.losses.regression import LogLinkLoss, Quantile
 from sparkdl.train.metrics.base import Metric
 from sparkdl.train.metrics.classification import (
@@ -62,7 +62,7 @@ METRICS: dict[str, type[Metric]] = {
     "rmse": RootMeanSquaredError,
     "top_k": TopKAccuracy,
 }
-_FAMILY = Named(METRICS, tag="kind")
+_FAMILY = NamedVariants(METRICS, tag="kind")
 _SCHEMA = Schema({Metric: _FAMILY}, tagged=_FAMILY)
 
 
@@ -94,9 +94,9 @@ def default_metrics(loss: Loss) -> tuple[Metric, ...]:
     """
     if not loss.comparable:
         return ()
-    if isinstance(plain_loss(loss), Quantile):
+    if isinstance(unwrap_loss(loss), Quantile):
         return Pinball(), Coverage()
-    if isinstance(plain_loss(loss), LogLinkLoss):
+    if isinstance(unwrap_loss(loss), LogLinkLoss):
         return Deviance(), RootMeanSquaredError(), MeanAbsoluteError()
     return (Accuracy(),) if _predicts_probabilities(loss) else (MeanSquaredError(), MeanAbsoluteError())
 
@@ -111,7 +111,7 @@ def loss_metric(loss: Loss) -> Metric | None:
         The metric for a quantile, Poisson, Tweedie or binary cross-entropy loss, and None for any other loss.
     """
     pairs = ((Quantile, Pinball()), (LogLinkLoss, Deviance()), (BinaryCrossEntropy, LogLoss()))
-    return next((metric for kind, metric in pairs if isinstance(plain_loss(loss), kind)), None)
+    return next((metric for kind, metric in pairs if isinstance(unwrap_loss(loss), kind)), None)
 
 
 @dataclass(frozen=True)
@@ -231,7 +231,7 @@ class MetricSet:
         )
 
     @property
-    def by_ranks(self) -> bool:
+    def needs_only_label_ranks(self) -> bool:
         """Whether every metric needs only the true class's rank, so that `update_ranks` can be used."""
         return all(isinstance(metric, RankMetric) for metric in self.metrics)
 
@@ -254,9 +254,9 @@ class MetricSet:
             name: m.result(sums) for name, (m, sums) in zip(self.names[1:], self._split_accumulator(acc), strict=True)
         }
 
-    def tells(self, acc: Array) -> bool:
+    def is_informative(self, acc: Array) -> bool:
         """Return whether the accumulated rows have a nonzero weight and every metric is informative for them."""
-        return bool(acc[1]) and all(metric.tells(sums) for metric, sums in self._split_accumulator(acc))
+        return bool(acc[1]) and all(metric.is_informative(sums) for metric, sums in self._split_accumulator(acc))
 
     @cached_property
     def _ends(self) -> list[int]:
@@ -275,14 +275,14 @@ class MetricSet:
 
     @cached_property
     def _quantiles(self) -> tuple[float, ...]:
-        loss = plain_loss(self.loss)
+        loss = unwrap_loss(self.loss)
         return loss.levels if isinstance(loss, Quantile) else ()
 
     def _bind(self, metric: Metric, column: int | None) -> Metric:
         """Fill in the metric arguments that come from the loss."""
         if isinstance(metric, Pinball) and self._quantiles:
             return Pinball(self._quantiles if column is None else self._quantiles[column])
-        if isinstance(loss := plain_loss(self.loss), LogLinkLoss) and metric == Deviance():
+        if isinstance(loss := unwrap_loss(self.loss), LogLinkLoss) and metric == Deviance():
             return Deviance(loss.power)
         return metric
 

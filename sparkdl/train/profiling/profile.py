@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from sparkdl._text import format_table
-from sparkdl.nn.summary import Text
+from sparkdl.nn.summary import DisplayText
 
 __all__ = ["Profile"]
 
@@ -81,7 +81,7 @@ class Profile:
                 row[direction] = row.get(direction, 0.0) + seconds
         return times
 
-    def table(self) -> Text:
+    def table(self) -> DisplayText:
         """Format the time per phase and the time per layer as two text tables."""
         phases, layers = self._build_phase_rows(), self._build_layer_rows()
         parts = []
@@ -89,7 +89,7 @@ class Profile:
             parts.append(_format_with_header(("phase", "seconds", "share", "calls"), phases))
         if layers:
             parts.append(_format_with_header(("layer", "forward s", "share", "backward s", "share"), layers))
-        return Text("\n\n".join(parts) or "profile: nothing was timed")
+        return DisplayText("\n\n".join(parts) or "profile: nothing was timed")
 
     def _add(self, path: Path, seconds: float, calls: int) -> None:
         self.seconds[path] = self.seconds.get(path, 0.0) + seconds

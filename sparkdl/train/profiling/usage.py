@@ -15,7 +15,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.compiled import KernelStatus
 
-__all__ = ["Usage", "WorkerTable", "describe_process"]
+__all__ = ["Usage", "WorkerUsage", "describe_process"]
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ class Usage(NamedTuple):
         return cls(data_s, compute_s, exposed_s, time.process_time(), sent_bytes, _get_rss_bytes())
 
 
-class WorkerTable:
+class WorkerUsage:
     """Cumulative resource usage by rank. It is replaced whenever the workers restart.
 
     Attributes:

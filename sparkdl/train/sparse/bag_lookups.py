@@ -8,14 +8,14 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.inputs import Bags
-from sparkdl.train.sparse.embedding_tables import LargeTables
+from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 
 __all__ = ["find_rows", "reindex"]
 
 MAX_SCAN_RATIO = 256  # up to this many table rows per lookup, a table-sized array is faster than sorting or searching
 
 
-def find_rows(tables: LargeTables, samples: Iterable[Array]) -> Array:
+def find_rows(tables: SparseEmbeddings, samples: Iterable[Array]) -> Array:
     """Return the sorted global indices of the embedding rows that the samples use, plus row 0 of each table."""
     lookups = (bags.indices + tables.bounds[number] for x in samples for number, bags in _read_lookups(tables, x))
     indices = np.concatenate([tables.bounds[:-1], *lookups])
@@ -26,7 +26,7 @@ def find_rows(tables: LargeTables, samples: Iterable[Array]) -> Array:
     return np.flatnonzero(used)
 
 
-def reindex(tables: LargeTables, rows: Array, x: Array) -> Array:
+def reindex(tables: SparseEmbeddings, rows: Array, x: Array) -> Array:
     """Return a copy of x (N, width) whose indices refer to tables that hold only the sorted global `rows`."""
     result, starts = x.copy(), np.searchsorted(rows, tables.bounds)
     for number, bags in _read_lookups(tables, x):
@@ -42,7 +42,7 @@ def reindex(tables: LargeTables, rows: Array, x: Array) -> Array:
     return result
 
 
-def _read_lookups(tables: LargeTables, x: Array) -> Iterator[tuple[int, Bags]]:
+def _read_lookups(tables: SparseEmbeddings, x: Array) -> Iterator[tuple[int, Bags]]:
     """Yield the number of each table, and the validated indices that x (N, width) looks up in it."""
     for number, table in enumerate(tables.tables):
         bags = Bags.from_cells(x[:, table.entries].reshape(-1))

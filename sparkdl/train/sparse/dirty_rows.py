@@ -15,9 +15,9 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn import Layout
-from sparkdl.train.sparse.embedding_tables import LargeTables
+from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 
-__all__ = ["CUT", "ROWS", "RowMarks", "TableRows"]
+__all__ = ["CUT", "ROWS", "DirtyRowTracker", "EmbeddingRowSelection"]
 
 ROWS = "rows"  # key of the row indices in an incremental state
 MAX_DIRTY_FRACTION = 0.5  # above this fraction of modified rows, a full state is sent
@@ -25,7 +25,7 @@ CUT = "[rows]"  # key suffix of arrays that contain only the modified rows
 
 
 @dataclass(frozen=True, eq=False)
-class TableRows:
+class EmbeddingRowSelection:
     """A selection of embedding rows plus all dense parameters.
 
     Unlike `WorkingSet`, this class needs no model, so the checkpoint reader can use it.
@@ -104,16 +104,16 @@ class TableRows:
             start = stop
 
 
-class RowMarks:
+class DirtyRowTracker:
     """Dirty flags for the embedding rows modified since the last snapshot of the training state.
 
     Every row counts as modified until `clear` is first called.
     """
 
-    def __init__(self, layout: Layout, tables: LargeTables) -> None:
+    def __init__(self, layout: Layout, tables: SparseEmbeddings) -> None:
         firsts = {name: int(n) for table, n in zip(tables.tables, tables.bounds, strict=False) for name in table.names}
         lengths = layout.size, layout.num_trainable
-        self._empty = TableRows(layout.shapes(), firsts, np.empty(0, np.int64), lengths)
+        self._empty = EmbeddingRowSelection(layout.shapes(), firsts, np.empty(0, np.int64), lengths)
         self._marks = np.zeros(tables.bounds[-1], np.bool_)
         self._known = False
 
@@ -129,11 +129,11 @@ class RowMarks:
         self._marks.fill(False)
         self._known = True
 
-    def changed(self) -> TableRows | None:
+    def changed(self) -> EmbeddingRowSelection | None:
         """Return the modified rows, or None if they are unknown or too many for an incremental state."""
         known = self._known and np.count_nonzero(self._marks) <= MAX_DIRTY_FRACTION * len(self._marks)
         return self.of(np.flatnonzero(self._marks)) if known else None
 
-    def of(self, rows: Array) -> TableRows:
-        """Build the `TableRows` selection for the given global row indices."""
+    def of(self, rows: Array) -> EmbeddingRowSelection:
+        """Build the `EmbeddingRowSelection` selection for the given global row indices."""
         return replace(self._empty, rows=rows)

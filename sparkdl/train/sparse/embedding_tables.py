@@ -18,14 +18,14 @@ from sparkdl.nn import Model
 from sparkdl.nn.layers.encoders import TOKEN_TABLE, find_encoders
 from sparkdl.nn.transforms.sparse_lookups import table_lookups
 
-__all__ = ["LargeTable", "LargeTables"]
+__all__ = ["SparseEmbedding", "SparseEmbeddings"]
 
 FEW = 0.25  # largest fraction of a table's rows that one step may look up
 LEAST = 100_000  # smallest parameter count; smaller tables are cheap to update densely
 SHARE = 0.5  # smallest fraction of the trainable parameters that sparse tables must hold
 
 
-class LargeTable(NamedTuple):
+class SparseEmbedding(NamedTuple):
     """Embedding parameters of shape (size, ...) that are indexed by the same input positions."""
 
     names: tuple[str, ...]
@@ -34,13 +34,13 @@ class LargeTable(NamedTuple):
 
 
 @dataclass(frozen=True)
-class LargeTables:
+class SparseEmbeddings:
     """The sparsely updated embedding tables of a model, with global row indices as if they were concatenated.
 
     Row 0 of each table is always selected, because layers may use it for padding or missing values.
     """
 
-    tables: tuple[LargeTable, ...]
+    tables: tuple[SparseEmbedding, ...]
 
     @classmethod
     def of(cls, model: Model, rows: int) -> Self | None:
@@ -59,7 +59,7 @@ class LargeTables:
         for entries, names in groups.items():
             sizes = {shapes[name][0] if name in shapes else 0 for name in names}  # frozen tables are not reindexed
             if len(sizes) == 1 and max(uses[entry] for entry in entries) == 1:
-                table = LargeTable(tuple(names), entries, sizes.pop())
+                table = SparseEmbedding(tuple(names), entries, sizes.pop())
                 num_params = sum(math.prod(shapes[name]) for name in names if name in shapes)
                 if num_params >= LEAST and (names[0] in token_tables or rows * len(entries) <= FEW * table.size):
                     candidates.append((table, num_params))
@@ -68,7 +68,7 @@ class LargeTables:
             return None
         return cls(tuple(table for table, _ in candidates))
 
-    def looked_up(self, x: Array) -> Array:
+    def to_global_indices(self, x: Array) -> Array:
         """Map samples (N, ...) to the global row indices (N, E) that they look up.
 
         Raises:
@@ -89,7 +89,7 @@ class LargeTables:
 
     def rows(self, samples: Iterable[Array]) -> Array:
         """Return the sorted global indices of all rows that the samples use, plus row 0 of each table."""
-        return np.unique(np.concatenate([self.bounds[:-1], *(self.looked_up(x).reshape(-1) for x in samples)]))
+        return np.unique(np.concatenate([self.bounds[:-1], *(self.to_global_indices(x).reshape(-1) for x in samples)]))
 
     @cached_property
     def bounds(self) -> Array:

@@ -19,13 +19,13 @@ from sparkdl._typing import Array
 from sparkdl.nn import Layout, Model
 from sparkdl.nn.layout import Segment
 from sparkdl.optim.clip import norm
-from sparkdl.train.config import Task
+from sparkdl.train.config import FitSpec
 from sparkdl.train.sparse.bag_lookups import find_rows, reindex
-from sparkdl.train.sparse.embedding_tables import LargeTables
-from sparkdl.train.state import Run
-from sparkdl.train.step.partial_result import Part
+from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
+from sparkdl.train.state import TrainState
+from sparkdl.train.step.partial_result import PartialResult
 from sparkdl.train.step.vector import StepVector
-from sparkdl.train.update import OwnSlice, StepSums, apply_update
+from sparkdl.train.update import ParameterShard, StepSums, apply_update
 
 __all__ = ["WorkingSet"]
 
@@ -43,11 +43,11 @@ class WorkingSet:
     """
 
     whole: Model
-    tables: LargeTables
+    tables: SparseEmbeddings
     rows: Array
 
     @classmethod
-    def of(cls, whole: Model, tables: LargeTables, samples: Iterable[Array]) -> WorkingSet:
+    def of(cls, whole: Model, tables: SparseEmbeddings, samples: Iterable[Array]) -> WorkingSet:
         """Build the working set of the embedding rows that `samples` look up."""
         samples = list(samples)
         has_bags = any(x.dtype == object for x in samples)
@@ -60,7 +60,7 @@ class WorkingSet:
     @cached_property
     def model(self) -> Model:
         """The model restricted to the selected rows. Its inputs must be reindexed with `samples`."""
-        return self.whole.with_rows({name: len(rows) for name, rows in self._rows_of.items()})
+        return self.whole.with_embedding_rows({name: len(rows) for name, rows in self._rows_of.items()})
 
     @property
     def layout(self) -> Layout:
@@ -73,7 +73,7 @@ class WorkingSet:
         if x.dtype == object:
             return reindex(tables, self.rows, x)
         flat = x.reshape(len(x), math.prod(x.shape[1:])).copy()
-        flat[:, tables.entries] = np.searchsorted(self.rows, tables.looked_up(x)) - self._starts[tables.owners]
+        flat[:, tables.entries] = np.searchsorted(self.rows, tables.to_global_indices(x)) - self._starts[tables.owners]
         return flat.reshape(x.shape)
 
     def take(self, whole: Array, *, out: Array | None = None) -> Array:
@@ -95,8 +95,8 @@ class WorkingSet:
 
     def update(
         self,
-        task: Task,
-        run: Run,
+        task: FitSpec,
+        run: TrainState,
         sums: StepVector,
         taken: Array | None = None,
         length: Callable[[Array], float] = norm,
@@ -114,7 +114,7 @@ class WorkingSet:
             The loss, learning rate and gradient norm of the step.
         """
         params, slots = run.params, run.opt_state
-        own = OwnSlice(slice(0, self.layout.num_trainable), self.layout.trainable_segments, length)
+        own = ParameterShard(slice(0, self.layout.num_trainable), self.layout.trainable_segments, length)
         dense = sum(place.stop - place.start for place in self._dense_slices)
         if dense > MAX_GATHERED and not sums.buffers.size:
             return apply_update(task, run, sums, own=replace(own, step=partial(self._step_in_place, task, run)))
@@ -128,7 +128,7 @@ class WorkingSet:
                 self.put(run.opt_state[name], slots[name])
             run.params, run.opt_state = params, slots
 
-    def _step_in_place(self, task: Task, run: Run, mean: Array, lr: float) -> None:
+    def _step_in_place(self, task: FitSpec, run: TrainState, mean: Array, lr: float) -> None:
         """Run the optimizer on each dense range and each embedding table in turn, copying only embedding rows."""
         slots = {name: slot for name, slot in run.opt_state.items() if name != "t"}
         for local, full, rows in self._copy_plan:
@@ -148,7 +148,7 @@ class WorkingSet:
         """Copy the dense entries of a working-set vector, including any values after the parameters."""
         return np.concatenate([*(vec[place] for place in self._dense_slices), vec[self.layout.size :]])
 
-    def set_common(self, vec: Array, values: Array) -> None:
+    def set_dense_entries(self, vec: Array, values: Array) -> None:
         """Overwrite the dense entries of a working-set vector, in place."""
         at = 0
         for place in (*self._dense_slices, slice(self.layout.size, len(vec))):
@@ -183,11 +183,11 @@ class WorkingSet:
             yield table, places, values[start : start + count].reshape(-1, *table.shape[1:])
             start += count
 
-    def sum(self, a: Part, b: Part) -> Part:
+    def sum(self, a: PartialResult, b: PartialResult) -> PartialResult:
         """Add two sparse partial results whose rows are subsets of this working set."""
         return self._expand(a).plus(self._expand(b))
 
-    def _expand(self, part: Part) -> Part:
+    def _expand(self, part: PartialResult) -> PartialResult:
         """Expand a sparse partial result to this working set, with zeros for the missing rows."""
         assert part.rows is not None
         if len(part.rows) == len(self.rows):

@@ -10,21 +10,21 @@ import ctypes
 import functools
 from typing import Any
 
-__all__ = ["USUAL", "hold", "release"]
+__all__ = ["USUAL", "release_freed_memory", "retain_freed_memory"]
 
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # from glibc's malloc.h
 LARGEST_IN_HEAP = 32 << 20  # glibc's maximum; larger arrays are mapped separately and unmapped when freed
 TRAINING_TRIM_BYTES, USUAL = (1 << 31) - 1, 64 << 20  # trim thresholds in bytes, during and outside training
 
 
-def hold(most: int = TRAINING_TRIM_BYTES) -> None:
+def retain_freed_memory(most: int = TRAINING_TRIM_BYTES) -> None:
     """Make the allocator retain up to `most` bytes of freed memory. This has no effect without glibc."""
     if (libc := _glibc()) is not None:
         libc.mallopt(M_MMAP_THRESHOLD, LARGEST_IN_HEAP)
         libc.mallopt(M_TRIM_THRESHOLD, most)
 
 
-def release() -> None:
+def release_freed_memory() -> None:
     """Return freed memory to the operating system and restore the normal trim threshold."""
     if (libc := _glibc()) is not None:
         libc.mallopt(M_TRIM_THRESHOLD, USUAL)

@@ -15,20 +15,20 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.data import Handle, ShardReader, augment
-from sparkdl.nn import Ctx, Exchange
+from sparkdl.nn import CommunicationHooks, Ctx
 from sparkdl.nn.model import Objective
 from sparkdl.resources import available_cpus
-from sparkdl.train.config import Task
+from sparkdl.train.config import FitSpec
 from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.sparse.working_set import WorkingSet
 from sparkdl.train.step import allocator
 from sparkdl.train.step.category_dropout import CategoryDropout
-from sparkdl.train.step.mixup import Mixture, draw_mixture
-from sparkdl.train.step.partial_result import Part
+from sparkdl.train.step.mixup import MixupCoefficients, draw_mixture
+from sparkdl.train.step.partial_result import PartialResult
 from sparkdl.train.step.threads import Threads, cores
 from sparkdl.train.step.vector import StepVector
 
-__all__ = ["DROPOUT", "PartRows", "ShardWorker", "Share", "open_worker"]
+__all__ = ["DROPOUT", "RowAssignment", "ShardBatchIndex", "ShardWorker", "open_worker"]
 
 _Batch = tuple[Array, Array, Array | None, Objective | None]  # x, y, w and an optional replacement loss
 DROPOUT = 1  # random stream ID in the seed tuple (seed, stream, epoch, step, shard)
@@ -36,7 +36,7 @@ PROFILE_DELAY_S, PROFILE_INTERVAL_S = 1.0, 5.0  # when updates are profiled for 
 MAX_OPEN = 2 * max(4, available_cpus())  # enough for two fits with one shard per core
 
 
-class PartRows:
+class ShardBatchIndex:
     """Maps each update to the rows that it uses from one shard. Every worker computes the same mapping.
 
     Args:
@@ -45,7 +45,7 @@ class PartRows:
         among: Range of the shard's training rows to use. Defaults to all.
     """
 
-    def __init__(self, task: Task, part: int, among: slice = slice(None)) -> None:
+    def __init__(self, task: FitSpec, part: int, among: slice = slice(None)) -> None:
         self._task, self._epoch = task, -1
         self.offset = task.info.train_offset(part)
         self.start, self.stop, _ = among.indices(task.info.train_counts[part])
@@ -61,13 +61,13 @@ class PartRows:
         k = task.training.accumulate
         return self._batches[step * k : min((step + 1) * k, task.plan.steps)]
 
-    def mixture(self, index: Array, epoch: int) -> Mixture | None:
+    def mixture(self, index: Array, epoch: int) -> MixupCoefficients | None:
         """Draw the mixup coefficients of the rows `index` for an epoch, or return None if mixup is off."""
         alpha, seed = self._task.training.mixup, self._task.training.seed
         return None if alpha is None else draw_mixture(alpha, seed, epoch, self.offset + index)
 
 
-class Share(NamedTuple):
+class RowAssignment(NamedTuple):
     """The ranges of a shard's rows assigned to a real or virtual worker. `number` seeds its dropout masks."""
 
     number: int
@@ -87,19 +87,19 @@ class ShardWorker:
         share: Row ranges of a virtual worker. Defaults to the whole shard.
     """
 
-    def __init__(self, task: Task, reader: ShardReader, share: Share | None = None) -> None:
+    def __init__(self, task: FitSpec, reader: ShardReader, share: RowAssignment | None = None) -> None:
         self.task, self.reader = task, reader
-        self.share = share or Share(reader.handle.part)
-        self.rows = PartRows(task, reader.handle.part, self.share.train)
+        self.share = share or RowAssignment(reader.handle.part)
+        self.rows = ShardBatchIndex(task, reader.handle.part, self.share.train)
         self._targets: Array | None = None  # cached teacher predictions (rows, ...); NaN until computed
         self._category_dropout = CategoryDropout(task.info, task.training.seed)
-        self.exchange = Exchange()
+        self.exchange = CommunicationHooks()
         self.threads = Threads(cores() if share is None else 1)
         self._next_profile_at = math.inf if self.share.number else time.perf_counter() + PROFILE_DELAY_S
         self._prefetched: Sequence[_Batch] = ()  # set by `read_ahead`
         self._prefetch_s = 0.0
         self._gathered: Array = np.empty(0)
-        allocator.hold()
+        allocator.retain_freed_memory()
 
     def read_ahead(self, epoch: int, step: int) -> WorkingSet | None:
         """Prefetch an update's minibatches to find the sparse embedding rows that they use.
@@ -122,7 +122,7 @@ class ShardWorker:
         step: int,
         out: StepVector | None = None,
         working: WorkingSet | None = None,
-    ) -> Part:
+    ) -> PartialResult:
         """Compute this shard's gradient and metric sums for one update.
 
         Args:
@@ -159,9 +159,9 @@ class ShardWorker:
                 with ctx.span("metrics"):
                     task.metrics.update(acc, z, y, w, known=(sums.loss, sums.weight))
                 loss, weight, rows = loss + sums.loss, weight + sums.weight, rows + sums.rows
-        vec.set_figures(loss, weight, rows)
+        vec.set_totals(loss, weight, rows)
         embedding_rows = None if working is None else working.rows
-        return Part(vec.values, acc, data_s, profile, time.perf_counter() - step_started, rows=embedding_rows)
+        return PartialResult(vec.values, acc, data_s, profile, time.perf_counter() - step_started, rows=embedding_rows)
 
     def profile(self) -> Profile | None:
         """Return a new profile if profiling is enabled or a periodic sample is due, otherwise None."""
@@ -183,12 +183,12 @@ class ShardWorker:
             self._gathered = np.empty(working.layout.size * 5 // 4, params.dtype)  # the size varies between steps
         return working.take(params, out=self._gathered)
 
-    def sums(self, params: Array, epoch: int, step: int) -> Part:
+    def sums(self, params: Array, epoch: int, step: int) -> PartialResult:
         """Compute one update's sums like `gradient`, restricted to the sparse embedding rows that it uses."""
         working = self.read_ahead(epoch, step)
         return self.gradient(params if working is None else self.gather(working, params), epoch, step, working=working)
 
-    def evaluate(self, params: Array, outputs: Callable[[Array], Array] | None = None) -> Part:
+    def evaluate(self, params: Array, outputs: Callable[[Array], Array] | None = None) -> PartialResult:
         """Compute the metric sums over this shard's validation rows.
 
         Args:
@@ -199,9 +199,9 @@ class ShardWorker:
         acc = metrics.zeros()
         outputs = outputs or partial(self.threads.outputs, model, params)
         with np.errstate(all="ignore"):
-            for x, y, w in self.reader.valid_chunks(model.rows_at_once(params.dtype), self.share.valid):
+            for x, y, w in self.reader.valid_chunks(model.inference_chunk_rows(params.dtype), self.share.valid):
                 metrics.update(acc, outputs(x), y, w)
-        return Part(np.zeros(0, params.dtype), acc)
+        return PartialResult(np.zeros(0, params.dtype), acc)
 
     def close(self) -> None:
         """Stop the threads and close the shard."""
@@ -250,7 +250,7 @@ _open: OrderedDict[tuple[str, int], ShardWorker] = OrderedDict()
 _lock = threading.Lock()
 
 
-def open_worker(task: Task, handle: Handle) -> ShardWorker:
+def open_worker(task: FitSpec, handle: Handle) -> ShardWorker:
     """Return a `ShardWorker` from a per-process LRU cache, so that consecutive Spark jobs reuse it.
 
     Args:

@@ -9,13 +9,13 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.nn import Loss
 
-__all__ = ["Mixture", "draw_mixture"]
+__all__ = ["MixupCoefficients", "draw_mixture"]
 
 MIXUP = 4  # random stream ID in the seed tuple (seed, stream, epoch, row)
 
 
 @dataclass(frozen=True)
-class Mixture:
+class MixupCoefficients:
     """Mixup coefficients of a minibatch: row i becomes share[i] x[i] + (1 - share[i]) x[partner[i]]."""
 
     share: Array
@@ -35,14 +35,14 @@ class Mixture:
         return own + other, own_weight + other_weight, dz + dz_other
 
 
-def draw_mixture(alpha: float, seed: int, epoch: int, rows: Array) -> Mixture:
+def draw_mixture(alpha: float, seed: int, epoch: int, rows: Array) -> MixupCoefficients:
     """Draw a Beta(alpha, alpha) coefficient and a partner for each of `rows` (N,), seeded by global row index."""
     drawn = [_draw_share_and_key(alpha, np.random.default_rng((seed, MIXUP, epoch, row))) for row in rows.tolist()]
     share, sort_key = np.array(drawn, np.float64).reshape(len(rows), 2).T
     order = np.argsort(sort_key, kind="stable")
     partner = np.empty(len(rows), np.intp)
     partner[order] = np.roll(order, 1)
-    return Mixture(share, partner)
+    return MixupCoefficients(share, partner)
 
 
 def _draw_share_and_key(alpha: float, rng: np.random.Generator) -> tuple[float, float]:

@@ -14,10 +14,10 @@ from sparkdl.train.deterministic.tree_sum import TreeSum
 from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.profiling.usage import Usage, describe_process
 
-__all__ = ["Part"]
+__all__ = ["PartialResult"]
 
 
-class Part(NamedTuple):
+class PartialResult(NamedTuple):
     """The gradient and metric sums of one shard, or of several shards added together.
 
     Attributes:
@@ -42,7 +42,7 @@ class Part(NamedTuple):
     rows: Array | None = None
     kernels: Mapping[int, KernelStatus] = {}
 
-    def plus(self, other: Part) -> Part:
+    def plus(self, other: PartialResult) -> PartialResult:
         """Add `other` to this result's arrays in place, and return the combined result."""
         np.add(self.vec, other.vec, out=self.vec)
         np.add(self.metrics, other.metrics, out=self.metrics)
@@ -55,7 +55,7 @@ class Part(NamedTuple):
         usage, kernels = {**self.usage, **other.usage}, {**self.kernels, **other.kernels}
         return self._replace(data_s=data_s, profile=profile, work_s=work_s, usage=usage, kernels=kernels)
 
-    def total(self) -> Part:
+    def total(self) -> PartialResult:
         """Return the final result, with the virtual workers' sums moved into `vec` and `metrics`."""
         if self.virtual is None:
             return self
@@ -63,7 +63,7 @@ class Part(NamedTuple):
         return self._replace(vec=vec, metrics=metrics, virtual=None)
 
     @classmethod
-    def measured(cls, number: int, make: Callable[[], Part]) -> Part:
+    def measured(cls, number: int, make: Callable[[], PartialResult]) -> PartialResult:
         """Call `make` and attach its resource usage to the result, under shard index `number`."""
         began, cpu_s = time.perf_counter(), time.process_time()
         part = make()

@@ -20,9 +20,9 @@ from typing import Any, TypeVar
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled.blas import fill_buffer, multiply_alone
-from sparkdl.nn import Ctx, Exchange, Layer, Model
-from sparkdl.nn.model import Objective, Sums
+from sparkdl.compiled.blas import limit_blas_threads, warm_up_blas
+from sparkdl.nn import CommunicationHooks, Ctx, Layer, Model
+from sparkdl.nn.model import BatchTotals, Objective
 
 __all__ = ["Threads", "cores"]
 
@@ -54,7 +54,7 @@ class Threads:
         self._net: Layer | None = None
         self._work = 0  # operations of one row's forward pass through `_net`
         if self._pool is None:
-            fill_buffer()
+            warm_up_blas()
         else:
             start_barrier = Barrier(count)
             wait([self._pool.submit(_fill_buffer, start_barrier) for _ in range(count)])
@@ -70,7 +70,7 @@ class Threads:
         ctx: Ctx,
         objective: Objective | None = None,
         first: bool = False,
-    ) -> tuple[Sums, Array]:
+    ) -> tuple[BatchTotals, Array]:
         """Run `Model.accumulate` with the rows split across the threads."""
         if self._pool is None or ctx.exchange.outer is not None or not self._should_split(model, len(x), passes=3):
             return model.accumulate(params, grad, x, y, w, ctx, objective, first)
@@ -91,7 +91,7 @@ class Threads:
         first = model.outputs(params, parts[0])
         return np.concatenate([first, *(future.result() for future in futures)])
 
-    def each(self, function: Callable[[U], T], items: Iterable[U]) -> Iterator[T]:
+    def parallel_map(self, function: Callable[[U], T], items: Iterable[U]) -> Iterator[T]:
         """Map `function` over `items` in parallel, preserving their order."""
         return map(function, items) if self._pool is None else self._pool.map(function, items)
 
@@ -103,7 +103,7 @@ class Threads:
         min_work = max(LEAST_WORK * self.count, LEAST_REUSE * model.layout.num_trainable)
         if rows < LEAST_ROWS * self.count or work < min_work:
             return False
-        multiply_alone()
+        limit_blas_threads()
         return True
 
     def close(self) -> None:
@@ -123,7 +123,7 @@ class _Pass:
         self.rows = _split_evenly(len(x), len(grads))
         self.z = np.empty((len(x), *model.out_shape), params.dtype)
         self.dz = self.total = self.z
-        self.sums = Sums(0.0, 0.0, len(x))
+        self.sums = BatchTotals(0.0, 0.0, len(x))
         self.operands: list[Array] = [self.z] * len(grads)
         self.reduced: set[str] = set()  # names of parameters whose gradients have been summed
         self.action: Callable[[], None] = _do_nothing
@@ -131,7 +131,7 @@ class _Pass:
         rngs = [None] * len(grads) if ctx.rng is None else ctx.rng.spawn(len(grads))
         self.contexts = [self._create_context(i, rng) for i, rng in enumerate(rngs)]
 
-    def run(self, pool: ThreadPoolExecutor) -> tuple[Sums, Array]:
+    def run(self, pool: ThreadPoolExecutor) -> tuple[BatchTotals, Array]:
         """Run all threads and return the loss sums and outputs. If a thread fails, re-raise its error."""
         futures: list[Future[None]] = []
         failed: list[BaseException | None] = []
@@ -156,7 +156,9 @@ class _Pass:
         """Create the layer context of thread i. Only thread 0 is profiled."""
         ready = None if self.ctx.exchange.ready is None else functools.partial(self._ready, i)
         clock = self.ctx.clock if i == 0 else None
-        return replace(self.ctx, rng=rng, clock=clock, exchange=Exchange(ready, functools.partial(self._allreduce, i)))
+        return replace(
+            self.ctx, rng=rng, clock=clock, exchange=CommunicationHooks(ready, functools.partial(self._allreduce, i))
+        )
 
     def _run_thread(self, i: int) -> None:
         model, rows, ctx = self.model, self.rows[i], self.contexts[i]
@@ -181,7 +183,7 @@ class _Pass:
     def _compute_loss(self) -> None:
         with self.ctx.span("loss"):
             loss, weight, self.dz = self.loss_fn(self.z)
-        self.sums = Sums(loss, weight, len(self.x))
+        self.sums = BatchTotals(loss, weight, len(self.x))
 
     def _allreduce(self, i: int, array: Array) -> None:
         self.operands[i] = array
@@ -230,7 +232,7 @@ def _split_evenly(count: int, parts: int) -> list[slice]:
 def _fill_buffer(start_barrier: Barrier) -> None:
     """Initialize the BLAS work buffers from all threads at once; sequential calls would reuse one buffer."""
     start_barrier.wait()
-    fill_buffer()
+    warm_up_blas()
 
 
 def _do_nothing() -> None:

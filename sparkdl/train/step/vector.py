@@ -63,7 +63,7 @@ class StepVector:
         return self.values[self.trainable : self.size]
 
     @property
-    def rest(self) -> Array:
+    def buffers_and_totals(self) -> Array:
         """View of the buffer sums and the four trailing scalars."""
         return self.values[self.trainable :]
 
@@ -87,7 +87,7 @@ class StepVector:
         """Number of workers that request training to stop."""
         return float(self.values[self.size + STOP_REQUESTS])
 
-    def set_figures(self, loss: float, weight: float, rows: int) -> None:
+    def set_totals(self, loss: float, weight: float, rows: int) -> None:
         """Store the loss sum, weight sum and row count, and clear the stop request."""
         self.values[self.size :] = loss, weight, rows, 0
 

@@ -17,8 +17,8 @@ from safetensors.numpy import load_file, save_file
 import sparkdl
 from sparkdl import nn
 from sparkdl.errors import ModelFormatError
-from sparkdl.storage.records import sealed
-from sparkdl.storage.tensors import seal
+from sparkdl.storage.records import encode_checksummed_json
+from sparkdl.storage.tensors import compute_checksum
 
 FILES = ("model.json", "weights.safetensors", "history.json")
 X = np.linspace(-1, 1, 12).reshape(6, 2)
@@ -120,7 +120,7 @@ HOSTILE: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("changes", HOSTILE.values(), ids=HOSTILE)
 def test_malformed_descriptions_are_rejected(model: Path, changes: dict[str, Any]) -> None:
-    (model / "model.json").write_bytes(sealed(text(model) | changes))
+    (model / "model.json").write_bytes(encode_checksummed_json(text(model) | changes))
     load_error(model)
 
 
@@ -133,10 +133,12 @@ def test_deeply_nested_json_is_rejected(model: Path) -> None:
 def test_classes_and_scaling_must_match_the_network(model: Path) -> None:
     result = text(model)
     labels = result["data"]["labels"] | {"classes": ["a", "b", "c"]}
-    (model / "model.json").write_bytes(sealed(result | {"data": result["data"] | {"labels": labels}}))
+    (model / "model.json").write_bytes(encode_checksummed_json(result | {"data": result["data"] | {"labels": labels}}))
     assert "with K = 3" in load_error(model)
     scaling = result["data"]["preprocess"] | {"shape": [3], "mean": [0.0] * 3, "std": [1.0] * 3}
-    (model / "model.json").write_bytes(sealed(result | {"data": result["data"] | {"preprocess": scaling}}))
+    (model / "model.json").write_bytes(
+        encode_checksummed_json(result | {"data": result["data"] | {"preprocess": scaling}})
+    )
     load_error(model)
 
 
@@ -147,7 +149,7 @@ def test_integer_weights_without_a_scale_are_rejected(model: Path, kind: type, w
     tensors = {name: (9 * value).astype(kind) for name, value in load_file(model / "weights.safetensors").items()}
     save_file(tensors, model / "weights.safetensors")
     raw = (model / "weights.safetensors").read_bytes()
-    (model / "model.json").write_bytes(sealed(text(model) | {"weights": seal(raw)}))
+    (model / "model.json").write_bytes(encode_checksummed_json(text(model) | {"weights": compute_checksum(raw)}))
     assert words in load_error(model)
 
 

@@ -14,7 +14,7 @@ import pytest
 import sparkdl
 from sparkdl import nn
 from sparkdl.__main__ import main
-from sparkdl.api.inspection.error_analysis import _pictures
+from sparkdl.api.inspection.error_analysis import _encode_thumbnails
 from sparkdl.dashboard.page import extract_data
 from sparkdl.errors import DataError
 from tests.support.browser import opened
@@ -53,7 +53,7 @@ def test_confusion_calibration_and_mistakes_agree_with_the_predictions(model: sp
 def test_images_are_shown_as_png(model: sparkdl.TrainedModel) -> None:
     image = pytest.importorskip("PIL.Image")
     x = np.arange(2 * 5 * 4 * 3, dtype=np.uint8).reshape(2, 5, 4, 3) * 2
-    for pixels, rendered in zip(x, _pictures(x), strict=True):
+    for pixels, rendered in zip(x, _encode_thumbnails(x), strict=True):
         data = base64.b64decode(rendered["image"].removeprefix("data:image/png;base64,"))
         assert np.array_equal(np.asarray(image.open(io.BytesIO(data))), pixels)
 

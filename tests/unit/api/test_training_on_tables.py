@@ -13,7 +13,7 @@ import pytest
 import sparkdl
 from sparkdl import DataSpec
 from sparkdl.api import CheckpointPlan
-from sparkdl.api.training.presets import Choices, TabularRecipe
+from sparkdl.api.training.presets import FitComponents, TabularRecipe
 from sparkdl.data import Category, Number, TableEncoder
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import MSE, MemberMean, SoftmaxCrossEntropy
@@ -87,12 +87,12 @@ def test_version_1_keeps_the_released_hyperparameters() -> None:
     assert (task.training.batch_size, task.model.out_shape) == (128, (8, 2))
     assert isinstance(task.optimizer, AdamW)
     segments = task.model.layout.segments
-    fast = [segment.name for segment in segments if task.optimizer.rate_of(segment) == 10]
+    fast = [segment.name for segment in segments if task.optimizer.get_lr_multiplier(segment) == 10]
     assert fast == [f"table_embedding_0/numbers/{part}" for part in "wvl"]
     free = [s.name for s in segments if task.optimizer.excludes(s) and len(s.shape) > 1]
     assert free == ["members_1/r"]
 
-    given = Choices(None, SGD(0.5), None, Training(), (EarlyStopping(patience=1),))
+    given = FitComponents(None, SGD(0.5), None, Training(), (EarlyStopping(patience=1),))
     chosen = TabularRecipe().complete(info, given._replace(training=Training(epochs=10)))
     assert (chosen.optimizer, chosen.training.epochs, len(chosen.callbacks)) == (SGD(0.5), 10, 1)
     free_choice = TabularRecipe().complete(info, given._replace(optimizer=None, callbacks=()))

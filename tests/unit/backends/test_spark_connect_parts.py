@@ -12,9 +12,9 @@ from pyspark.sql import SparkSession
 
 from sparkdl.backends.spark.connect import values as spark_connect_values
 from sparkdl.backends.spark.connect.backend import _compute_leaves, _is_local_host, _sum_node, parse_size
-from sparkdl.backends.spark.connect.values import ConnectValue, decode_values, encode_value, share_by_connect
+from sparkdl.backends.spark.connect.values import ConnectValue, broadcast_via_connect, decode_values, encode_value
 from sparkdl.data import Handle
-from sparkdl.data.spark.handles import NOWHERE, handle_row
+from sparkdl.data.spark.handles import NOWHERE, encode_handle
 
 
 @pytest.mark.parametrize("row_bytes", [7, 4 << 20])
@@ -35,7 +35,7 @@ def test_a_tree_adds_in_the_order_of_the_shards(fan_in: int) -> None:
         row
         for part in range(9)
         for row in _compute_leaves(
-            lambda handle: f"{handle.part} ", fan_in, iter([handle_row(NOWHERE._replace(part=part))])
+            lambda handle: f"{handle.part} ", fan_in, iter([encode_handle(NOWHERE._replace(part=part))])
         )
     ]
     while len(rows) > fan_in:
@@ -48,13 +48,13 @@ def test_a_tree_adds_in_the_order_of_the_shards(fan_in: int) -> None:
 def test_small_values_are_embedded_in_the_reference() -> None:
     session: SparkSession = None  # type: ignore[assignment]  # it would be asked to take a file
     for value in (np.arange(4), {"a": Handle}):
-        shared: ConnectValue[object] = share_by_connect(session, value, 1000)
-        assert 0 < shared.enclosed <= 1000
+        shared: ConnectValue[object] = broadcast_via_connect(session, value, 1000)
+        assert 0 < shared.embedded_bytes <= 1000
         assert str(shared.value) == str(value)
         shared.destroy()
-        assert shared.enclosed == 0
+        assert shared.embedded_bytes == 0
     with pytest.raises(AttributeError, match="addArtifacts"):
-        share_by_connect(session, np.arange(400), 1000)
+        broadcast_via_connect(session, np.arange(400), 1000)
 
 
 def test_spark_sizes_are_parsed() -> None:

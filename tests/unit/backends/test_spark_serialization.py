@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sparkdl.backends.spark.serialization import LEAD, content, from_bytes, from_file, to_bytes
+from sparkdl.backends.spark.serialization import LEAD, from_bytes, from_file, hash_content, to_bytes
 
 
 def value() -> dict[str, Any]:
@@ -53,11 +53,11 @@ def test_arrays_are_aligned_and_writable_at_any_offset(lead: int) -> None:
 
 def test_the_same_content_has_the_same_digest() -> None:
     a = {"w": np.arange(5000.0), "name": "a"}
-    assert content(a) == content({"w": np.arange(5000.0), "name": "a"})
-    assert content(a) != content(a | {"name": "b"})
+    assert hash_content(a) == hash_content({"w": np.arange(5000.0), "name": "a"})
+    assert hash_content(a) != hash_content(a | {"name": "b"})
     changed = {**a, "w": a["w"].copy()}
     changed["w"][-1] += 1  # type: ignore[index]
-    assert content(a) != content(changed)
+    assert hash_content(a) != hash_content(changed)
 
 
 def test_file_without_the_header_is_rejected(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from sparkdl.cli.commands import COMMANDS, retrain
 from sparkdl.config import load
 from tests.support.spark_processes import ROOT
 
-QUICK = "--set training.master=threads --set training.workers=1 --set training.epochs=1 --set model.hidden=8"
+QUICK = "--set training.backend=threads --set training.workers=1 --set training.epochs=1 --set model.hidden=8"
 
 
 @pytest.fixture(autouse=True)

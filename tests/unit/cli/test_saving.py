@@ -19,7 +19,7 @@ from sparkdl.cli import job
 from sparkdl.cli.commands import predict
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, TrainingError
-from sparkdl.train import Task
+from sparkdl.train import FitSpec
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ def train(rows: str, output: dict[str, Any], **sections: Any) -> job.JobOutcome:
     table = {
         "data": {"train": rows, "test": rows, "features": ["x"], "label": "y"},
         "model": {"name": "mlp", "hidden": sections.pop("hidden", [4])},
-        "training": {"epochs": 1, "master": "threads", "workers": 1},
+        "training": {"epochs": 1, "backend": "threads", "workers": 1},
         "output": {name: str(value) if isinstance(value, Path) else value for name, value in output.items()},
     }
     on_start = sections.pop("on_start", None)
@@ -77,7 +77,7 @@ def test_rerun_of_a_finished_job_reports_that_nothing_was_trained(rows: str, tmp
 
 
 def test_model_falls_back_to_a_sibling_folder_if_its_path_is_taken(rows: str, tmp_path: Path) -> None:
-    def other_job(task: Task) -> None:
+    def other_job(task: FitSpec) -> None:
         (tmp_path / "model").mkdir()
 
     with pytest.raises(
@@ -106,7 +106,7 @@ def test_full_disk_is_detected_early_or_the_model_is_saved_elsewhere(
         with pytest.raises(ConfigError, match=r"(the model|a checkpoint) takes .* MB, but .*disk/. has 1\.0 MB free"):
             train(rows, output, hidden=[100_000], checkpoint=checkpoint)
 
-    def fill(task: Task) -> None:
+    def fill(task: FitSpec) -> None:
         with pytest.raises(OSError, match="No space left"):
             (small_disk / "full").write_bytes(bytes(2 << 20))
 

@@ -94,7 +94,7 @@ def test_documented_cluster_recipes_build() -> None:
 def test_cluster_mode_driver_needs_only_the_shipped_files(tmp_path: Path) -> None:
     """Copies the files into an empty working directory, as YARN and Kubernetes do, and runs the driver there."""
     keys = [f"data.{split}={ROOT}/data/wine/{split}.parquet" for split in ("train", "test")]
-    keys += [f"output.model={tmp_path}/model", "training.master=threads", "training.epochs=1"]
+    keys += [f"output.model={tmp_path}/model", "training.backend=threads", "training.epochs=1"]
     command = build(f"{YARN} train config.toml " + shlex.join(f"--set={key}" for key in keys))
     launcher, *arguments = command[command.index("train") - 1 :]
     Path("container").mkdir()

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sparkdl.codec import Codec, Inline, Named, Schema, Where, format_value, resolve_path
+from sparkdl.codec import Codec, ConfigLocation, Inline, NamedVariants, Schema, format_value, resolve_path
 from sparkdl.errors import ConfigError
 from sparkdl.fields import FRACTION, PATH, POSITIVE, Interval
 
@@ -75,8 +75,8 @@ class Everything:
     figures: tuple[Shape, ...] = ()
 
 
-SCHEMA = Schema({Shape: Named({"circle": Circle, "group": Group}, tag="kind")})
-WHERE = Where("f.toml", "t", "/base")
+SCHEMA = Schema({Shape: NamedVariants({"circle": Circle, "group": Group}, tag="kind")})
+WHERE = ConfigLocation("f.toml", "t", "/base")
 
 
 def build(**table: Any) -> Everything:
@@ -209,7 +209,7 @@ def test_custom_codec_reads_and_writes() -> None:
         x: int
         y: int
 
-    def read(value: Any, where: Where) -> Point:
+    def read(value: Any, where: ConfigLocation) -> Point:
         if not isinstance(value, str) or value.count("/") != 1:
             raise where.must_be('"X/Y"', value)
         return Point(*map(int, value.split("/")))

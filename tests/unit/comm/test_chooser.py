@@ -13,10 +13,10 @@ from sparkdl.comm import Transport, in_process_group, measure
 from sparkdl.comm.chooser import (
     LENGTHS,
     TIMED,
+    AlgorithmChoice,
     AllReducer,
-    Choice,
     MeasuredLinks,
-    algorithms,
+    available_algorithms,
     build_choice_table,
     rank_algorithms,
     select_benchmark_candidates,
@@ -74,9 +74,13 @@ def test_short_vectors_favor_latency_and_long_vectors_bandwidth():
 
 def test_slow_links_between_hosts_select_hierarchical_allreduce():
     hosts = Hosts.of("aaaabbbb")
-    assert list(algorithms(hosts)) == [*ALLREDUCE_ALGORITHMS, "hierarchical", "hierarchical_sliced"]
-    assert list(algorithms(Hosts.of("aaab"))) == [*ALLREDUCE_ALGORITHMS, "hierarchical"]
-    assert list(algorithms(one_host(4))) == list(ALLREDUCE_ALGORITHMS) == list(algorithms(Hosts.of("abcd")))
+    assert list(available_algorithms(hosts)) == [*ALLREDUCE_ALGORITHMS, "hierarchical", "hierarchical_sliced"]
+    assert list(available_algorithms(Hosts.of("aaab"))) == [*ALLREDUCE_ALGORITHMS, "hierarchical"]
+    assert (
+        list(available_algorithms(one_host(4)))
+        == list(ALLREDUCE_ALGORITHMS)
+        == list(available_algorithms(Hosts.of("abcd")))
+    )
     # Eight ranks that all use the link between the hosts at once get a fraction of it each.
     flat = ETHERNET._replace(beta=4 * ETHERNET.beta)
     table = build_choice_table(hosts, MeasuredLinks(flat, within=LOCAL, between=ETHERNET), {})
@@ -200,7 +204,7 @@ def test_named_algorithm_skips_measurement():
     group = in_process_group(3)  # nobody receives: any message would wait for ever
     reducers = [AllReducer(t, algorithm="tree") for t in group]
     assert {reducer.choice(nbytes).algorithm for reducer in reducers for nbytes in (0, 1, 10**9)} == {"tree"}
-    assert AllReducer(in_process_group(1)[0]).table == (Choice(1 << 62, "ring", SEGMENT_BYTES),)
+    assert AllReducer(in_process_group(1)[0]).table == (AlgorithmChoice(1 << 62, "ring", SEGMENT_BYTES),)
     with pytest.raises(ValueError, match="Did you mean 'ring'"):
         AllReducer(group[0], algorithm="rings")
     with pytest.raises(ValueError, match="'hierarchical' is not available on these hosts"):

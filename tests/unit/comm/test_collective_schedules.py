@@ -22,14 +22,14 @@ from sparkdl.comm.schedules import (
     ALLREDUCE,
     HierarchicalSchedule,
     Recv,
+    RerootedSchedule,
     RingAllgather,
     RingReduceScatter,
-    Rooted,
     ScheduleStep,
     Send,
     chain_broadcast,
     chain_reduce,
-    cuts,
+    chunk_bounds,
     dissemination_schedule,
     group_schedule,
     materialize_steps,
@@ -71,9 +71,9 @@ def test_allreduce_is_correct_for_edge_case_lengths(name, size):
 def test_rooted_and_scattered_collectives_for_all_sizes(size):
     count, root = 2 * size + 1, size * 5 // 7
     for schedule in (tree_reduce, chain_reduce):
-        check_reduce(Rooted(schedule, root), size, count, size, root)
+        check_reduce(RerootedSchedule(schedule, root), size, count, size, root)
     for schedule in (tree_broadcast, chain_broadcast):
-        check_broadcast(Rooted(schedule, root), size, count, size, root)
+        check_broadcast(RerootedSchedule(schedule, root), size, count, size, root)
     rng = random.Random(size)
     for bounds in (None, (0, *sorted(rng.choices(range(count + 1), k=size - 1)), count)):
         check_reduce_scatter(RingReduceScatter(bounds), size, count, 1, bounds)
@@ -147,7 +147,7 @@ def test_hosts_groups_ranks_by_name():
 @pytest.mark.parametrize("count", [0, 1, 5, 12, 1025])
 @pytest.mark.parametrize("size", [1, 3, 4, 7])
 def test_chunks_and_segments_cover_the_vector_evenly(count, size):
-    chunks = [b - a for a, b in pairwise(cuts(count, size))]
+    chunks = [b - a for a, b in pairwise(chunk_bounds(count, size))]
     assert sum(chunks) == count
     assert max(chunks) - min(chunks) <= 1
     parts = split_range(10, 10 + count, size)

@@ -11,7 +11,7 @@ import pytest
 from sparkdl.comm import compress
 from sparkdl.comm.collectives import allreduce
 from sparkdl.comm.compress import break_even, compressed_allreduce, powersgd
-from sparkdl.comm.compress.packing import as_rows, pack_codes, packed_bytes, unpack_codes
+from sparkdl.comm.compress.packing import pack_codes, packed_bytes, reshape_to_blocks, unpack_codes
 from sparkdl.comm.transport.metered import Metered
 from tests.support.ranks import group, run
 
@@ -46,9 +46,9 @@ def test_codes_survive_packing(bits, count):
 
 def test_last_block_is_padded():
     v = np.arange(1.0, 6.0)
-    assert as_rows(v, 2, 9.0).tolist() == [[1, 2], [3, 4], [5, 9]]
-    assert as_rows(v, 100).shape == (1, 5)
-    assert np.shares_memory(as_rows(v, 5), v)
+    assert reshape_to_blocks(v, 2, 9.0).tolist() == [[1, 2], [3, 4], [5, 9]]
+    assert reshape_to_blocks(v, 100).shape == (1, 5)
+    assert np.shares_memory(reshape_to_blocks(v, 5), v)
 
 
 # ---- formats

@@ -14,19 +14,19 @@ from sparkdl.comm.gossip import (
     Bipartite,
     Neighbours,
     Topology,
-    answer,
-    ask,
     check_agreement,
     check_topology,
     compressed_mix,
     compressed_mix_init,
     consensus_distance,
+    end_requests,
     mix,
     mixing_matrix,
     mixing_weights,
     push_sum_mix,
+    request_average,
+    serve_average,
     spectral_gap,
-    stop_asking,
 )
 from tests.support.ranks import group, on_ranks, run
 
@@ -279,16 +279,16 @@ def test_asynchronous_averaging_keeps_the_sum_and_agrees(size):
                     vecs[rank] += 0.25  # exact, so that the sum stays comparable
             if roles.active(rank):
                 peer = roles.peer(step, rank, size)
-                ask(edges[rank, peer][0], 1, vecs[rank], locks[rank])
+                request_average(edges[rank, peer][0], 1, vecs[rank], locks[rank])
         if roles.active(rank):
             for peer in roles.peers(rank, size):
-                stop_asking(edges[rank, peer][0], 1)
+                end_requests(edges[rank, peer][0], 1)
         else:
             for thread in threads:
                 thread.join()
 
     def serve(t, rank):
-        while answer(t, 0, vecs[rank], locks[rank]):
+        while serve_average(t, 0, vecs[rank], locks[rank]):
             pass
 
     on_ranks(size, work)

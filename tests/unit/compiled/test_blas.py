@@ -9,26 +9,26 @@ import sys
 import pytest
 
 ASK = """
-from sparkdl.compiled.blas import multiplies_alone, multiply_alone
-first = multiplies_alone()
-multiply_alone()
-print(first, multiplies_alone())
+from sparkdl.compiled.blas import is_blas_single_threaded, limit_blas_threads
+first = is_blas_single_threaded()
+limit_blas_threads()
+print(first, is_blas_single_threaded())
 """
 WITHIN = """
-from sparkdl.compiled.blas import multiplies_alone, multiply_alone, multiplying_alone
-with multiplying_alone():
-    with multiplying_alone():
+from sparkdl.compiled.blas import is_blas_single_threaded, limit_blas_threads, single_threaded_blas
+with single_threaded_blas():
+    with single_threaded_blas():
         pass
-    inside = multiplies_alone()
-after = multiplies_alone()
-with multiplying_alone():
-    multiply_alone()
-print(inside, after, multiplies_alone())
+    inside = is_blas_single_threaded()
+after = is_blas_single_threaded()
+with single_threaded_blas():
+    limit_blas_threads()
+print(inside, after, is_blas_single_threaded())
 """
 WITHOUT = """
 from sparkdl.compiled import blas
 blas.find_spec = lambda name: None
-print(blas.multiplies_alone())
+print(blas.is_blas_single_threaded())
 """
 
 

@@ -9,11 +9,11 @@ import pytest
 import sparkdl
 from sparkdl.compiled import KernelStatus
 from sparkdl.strategies import STRATEGIES
-from sparkdl.train import Callback, Run
+from sparkdl.train import Callback, TrainState
 
 
 class RecordKernels(Callback):
-    def end(self, run: Run) -> None:
+    def end(self, run: TrainState) -> None:
         assert run.workers is not None
         self.ranks = [status for status in run.workers.kernels if status is not None]
 

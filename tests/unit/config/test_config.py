@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from sparkdl.comm.compress import Compressor
 from sparkdl.comm.cost import LinkCost
 from sparkdl.comm.measure import save_links
-from sparkdl.config import SCHEMA, Config, Where, from_dict, links_at, load, to_dict
+from sparkdl.config import SCHEMA, Config, ConfigLocation, from_dict, load, load_links, to_dict
 from sparkdl.data import Category, Flip, Number, RandomCrop, Time
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Dense, Flatten, Layer, Loss, ReLU, Sequential
@@ -101,7 +101,7 @@ early_stopping = { patience = 2, monitor = "val_accuracy" }
 stop_at = { monitor = "val_accuracy", value = 0.99 }
 time_budget_s = 60
 scale_lr = true
-master = "threads"
+backend = "threads"
 workers = 3
 
 [strategy]
@@ -206,7 +206,7 @@ def test_full_configuration_is_parsed(write, tmp_path: Path) -> None:
     assert config.training.early_stopping == EarlyStopping(patience=2, monitor="val_accuracy")
     assert config.training.stop_at == StopAtValue("val_accuracy", 0.99)
     assert (config.training.time_budget_s, config.training.scale_lr) == (60.0, True)
-    assert (config.training.master, config.training.workers) == ("threads", 3)
+    assert (config.training.backend, config.training.workers) == ("threads", 3)
     assert config.strategy == TreeAggregate(depth=2)
     assert (config.checkpoint.folder, config.checkpoint.every_steps) == (str(base / "checkpoints"), 100)
     assert config.checkpoint.resume == str(base / "older")
@@ -309,7 +309,7 @@ def test_round_trip(text: str) -> None:
         ),
         ({"training": {"stop_at": {"value": 1}}}, "training.stop_at.monitor is required: a string."),
         ({"training": {"time_budget_s": 0}}, "training.time_budget_s must be a number > 0; got 0."),
-        ({"training": {"master": "yarn"}}, 'training.master must be one of "", "threads", "processes"; got "yarn".'),
+        ({"training": {"backend": "yarn"}}, 'training.backend must be one of "", "threads", "processes"; got "yarn".'),
         ({"training": {"workers": -1}}, "training.workers must be an integer >= 0; got -1."),
         (
             {"training": {"virtual_workers": 8}, "strategy": "gossip"},
@@ -673,7 +673,7 @@ ROWS = [
 @pytest.mark.parametrize(("kind", "value"), ROWS, ids=[repr(value) for _, value in ROWS])
 def test_every_row_of_the_catalogue_can_be_configured(kind: Any, value: Any) -> None:
     told = SCHEMA.dump(value, kind)
-    assert SCHEMA.convert(kind, json.loads(json.dumps(told)), Where("c.toml", "x")) == value
+    assert SCHEMA.convert(kind, json.loads(json.dumps(told)), ConfigLocation("c.toml", "x")) == value
 
 
 plain = (
@@ -710,7 +710,7 @@ def test_saved_links_round_trip(tmp_path: Path, name: str) -> None:
     between, within = LinkCost(40e-6, 1e-9, 2e-10), LinkCost(3e-6, 1e-10, 2e-10)
     for inner in (None, within):
         save_links(tmp_path / name, between, inner)
-        found = links_at(tmp_path / name)
+        found = load_links(tmp_path / name)
         assert found.between.link == pytest.approx(between, rel=1e-5)
         assert (found.within and found.within.link) == (inner and pytest.approx(inner, rel=1e-5))
 
@@ -728,7 +728,7 @@ def test_saved_links_round_trip(tmp_path: Path, name: str) -> None:
 def test_invalid_link_file_is_rejected(tmp_path: Path, name: str, text: str, message: str) -> None:
     (tmp_path / name).write_text(text)
     with pytest.raises(ConfigError) as error:
-        links_at(tmp_path / name)
+        load_links(tmp_path / name)
     assert str(error.value) == f"{tmp_path / name}: {message}"
 
 

@@ -12,7 +12,15 @@ import pytest
 
 from sparkdl import DataSpec, Training, nn
 from sparkdl._compat import config_keys
-from sparkdl.config import CheckpointConfig, changed, find_relative_paths, from_dict, from_python, links_at, load
+from sparkdl.config import (
+    CheckpointConfig,
+    apply_overrides,
+    find_relative_paths,
+    from_dict,
+    from_python,
+    load,
+    load_links,
+)
 from sparkdl.data import Number
 from sparkdl.errors import ConfigError
 from sparkdl.limits import MAX_CONFIG_BYTES
@@ -146,7 +154,7 @@ def test_renamed_key_works_at_every_entry_point(tmp_path: Path, monkeypatch: pyt
         lambda: load(write_config(tmp_path, "[optimizer]\nlr = 0.1"), ["optimizer.rate=0.5"]).optimizer,
         lambda: from_dict({"data": DATA, "optimizer": {"rate": 0.5}}).optimizer,
         lambda: from_python(Optimizer, {"rate": 0.5}, "optimizer"),
-        lambda: changed("optimizer", SGD(), {"rate": 0.5}),
+        lambda: apply_overrides("optimizer", SGD(), {"rate": 0.5}),
     ):
         with pytest.warns(DeprecationWarning, match=r"optimizer\.rate"):
             assert read().lr == 0.5
@@ -166,13 +174,15 @@ def test_relative_paths_exclude_urls_absolute_paths_and_keywords(tmp_path: Path)
 def test_integer_layers_is_a_builder_argument() -> None:
     model = load(None, ["model.layers=3"], defaults={"data": DATA, "model": {"name": "lstm_classifier"}}).model
     assert model.net((5, 2), 2) == nn.Sequential([nn.LSTM(128, 3), nn.Dense(2)])
-    assert changed("model", model, {"layers": 1}).net((5, 2), 2) == nn.Sequential([nn.LSTM(128, 1), nn.Dense(2)])
+    assert apply_overrides("model", model, {"layers": 1}).net((5, 2), 2) == nn.Sequential(
+        [nn.LSTM(128, 1), nn.Dense(2)]
+    )
 
 
 def test_link_file_version_is_checked(tmp_path: Path) -> None:
     path = tmp_path / "links.toml"
     path.write_text("format_version = 1\n[between]\ngbit_s = 3")
-    assert links_at(path).between.gbit_s == 3
+    assert load_links(path).between.gbit_s == 3
     path.write_text("format_version = 2\n[between]")
     with pytest.raises(ConfigError, match="version 2"):
-        links_at(path)
+        load_links(path)

@@ -13,18 +13,18 @@ import pytest
 
 import sparkdl
 from sparkdl import nn
-from sparkdl.dashboard.board import Board
+from sparkdl.dashboard.board import DashboardRegistry
 from sparkdl.dashboard.collector import Collector
 from sparkdl.errors import DataError
-from sparkdl.train import Callback, Progress, Run
+from sparkdl.train import Callback, Progress, TrainState
 
 WINE = sparkdl.DataSpec(features=("alcohol", "hue"), label="cultivar", standardize=True, valid_fraction=0.2)
 
 
 @pytest.fixture
-def board(monkeypatch: pytest.MonkeyPatch) -> Board:
+def board(monkeypatch: pytest.MonkeyPatch) -> DashboardRegistry:
     """Replace the process-wide dashboard with a fresh one."""
-    board = Board()
+    board = DashboardRegistry()
     monkeypatch.setattr("sparkdl.api.training.display.board", board)
     return board
 
@@ -50,12 +50,12 @@ class FetchMidRun(Callback):
         self.out = out
         self.seen: dict[str, Any] = {}
 
-    def epoch_end(self, run: Run, logs: Any) -> None:
+    def epoch_end(self, run: TrainState, logs: Any) -> None:
         if run.epoch == 2:
             self.seen = fetch_record(self.out)
 
 
-def test_the_page_shows_a_fit_while_it_runs_and_after(board: Board) -> None:
+def test_the_page_shows_a_fit_while_it_runs_and_after(board: DashboardRegistry) -> None:
     out = io.StringIO()
     fetcher = FetchMidRun(out)
     model = fit(Progress(out), fetcher)
@@ -68,7 +68,7 @@ def test_the_page_shows_a_fit_while_it_runs_and_after(board: Board) -> None:
     assert [record["val_loss"] for record in after["records"]] == pytest.approx(model.history["val_loss"], rel=1e-4)
 
 
-def test_concurrent_fits_share_one_address(board: Board) -> None:
+def test_concurrent_fits_share_one_address(board: DashboardRegistry) -> None:
     out = io.StringIO()
     threads = [threading.Thread(target=fit, args=(Progress(out),)) for _ in range(4)]
     for thread in threads:
@@ -79,7 +79,7 @@ def test_concurrent_fits_share_one_address(board: Board) -> None:
     assert len(board.fits) == 4
 
 
-def test_selected_fit_is_complete_and_others_are_summarized(board: Board) -> None:
+def test_selected_fit_is_complete_and_others_are_summarized(board: DashboardRegistry) -> None:
     for seed in (1, 2, 3):
         fit(Progress(io.StringIO()), seed=seed)
     second = [*board.fits][1]
@@ -92,7 +92,7 @@ def test_selected_fit_is_complete_and_others_are_summarized(board: Board) -> Non
     assert "about" not in board.data({"fit": str(second), "known": str(second)})["fits"][0]
 
 
-def test_no_port_is_opened_unless_the_url_is_printed(board: Board) -> None:
+def test_no_port_is_opened_unless_the_url_is_printed(board: DashboardRegistry) -> None:
     fit(Progress(io.StringIO(), quiet=True))
     fit(Progress(io.StringIO(), rare=True))
     fit(Progress(io.StringIO()), dashboard=False)
@@ -100,19 +100,19 @@ def test_no_port_is_opened_unless_the_url_is_printed(board: Board) -> None:
     assert not board.fits
 
 
-def test_a_log_file_gets_the_address_with_its_first_line(board: Board) -> None:
+def test_a_log_file_gets_the_address_with_its_first_line(board: DashboardRegistry) -> None:
     out = io.StringIO()
     fit(Progress(out, rare=True, interval_s=0))
     assert out.getvalue().startswith("dashboard: http")
     assert fetch_record(out)["status"] == "done"
 
 
-def test_configured_address_opens_even_when_quiet(board: Board) -> None:
+def test_configured_address_opens_even_when_quiet(board: DashboardRegistry) -> None:
     fit(Progress(io.StringIO(), quiet=True), dashboard="127.0.0.1:0")
     assert board.is_open
 
 
-def test_invalid_data_is_shown_as_a_failed_fit(board: Board) -> None:
+def test_invalid_data_is_shown_as_a_failed_fit(board: DashboardRegistry) -> None:
     out = io.StringIO()
     with pytest.raises(DataError):
         fit(Progress(out), data="data/digits/train.parquet")
@@ -121,7 +121,7 @@ def test_invalid_data_is_shown_as_a_failed_fit(board: Board) -> None:
     assert response["reason"].startswith("DataError: ")
 
 
-def test_busy_port_falls_back_to_a_free_one(board: Board, caplog: pytest.LogCaptureFixture) -> None:
+def test_busy_port_falls_back_to_a_free_one(board: DashboardRegistry, caplog: pytest.LogCaptureFixture) -> None:
     first, _ = board.serve("127.0.0.1", 0)
     assert board.serve("127.0.0.1", 0) == (first, False)
     port = int(first.rstrip("/").rpartition(":")[2])
@@ -131,13 +131,13 @@ def test_busy_port_falls_back_to_a_free_one(board: Board, caplog: pytest.LogCapt
     assert f"cannot listen on 127.0.0.1 port {port}" in caplog.text
 
 
-def test_oldest_finished_fits_are_evicted(board: Board, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_finished_fits_are_evicted(board: DashboardRegistry, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sparkdl.dashboard.board.MAX_FITS", 3)
     fits = [Collector(str(i)) for i in range(6)]
     for one in fits:
         board.add(one)
         if one is not fits[0]:
-            one.end(Run(params=[]))  # type: ignore[arg-type]
+            one.end(TrainState(params=[]))  # type: ignore[arg-type]
     assert [*board.fits.values()] == [fits[0], *fits[4:]]
 
 

@@ -7,7 +7,7 @@ import numpy as np
 
 from sparkdl.dashboard.collector import Collector
 from sparkdl.dashboard.page import render_page
-from sparkdl.train import Run
+from sparkdl.train import TrainState
 from tests.support.browser import opened
 
 MARKUP = "</script><script>document.title='taken'</script><img src=x onerror=\"document.title='taken'\">{{ 1 }}&amp;"
@@ -15,7 +15,7 @@ MARKUP = "</script><script>document.title='taken'</script><img src=x onerror=\"d
 
 def record_fit(name: str = "digits") -> Collector:
     """Record a fit of three epochs with four steps each."""
-    collector, run = Collector(name), Run(np.zeros(1), epochs=3, steps_per_epoch=4)
+    collector, run = Collector(name), TrainState(np.zeros(1), epochs=3, steps_per_epoch=4)
     collector.begin(run)
     for epoch in range(3):
         for step in range(4):

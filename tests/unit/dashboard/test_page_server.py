@@ -7,15 +7,15 @@ from http.client import HTTPConnection
 import pytest
 
 from sparkdl.dashboard import server as module
-from sparkdl.dashboard.server import Content, PageServer
+from sparkdl.dashboard.server import PageServer, ResponseBody
 
 BODY = b"x" * 16_000_000  # larger than the socket buffers
 
 
-def find(path: str, query: dict[str, str]) -> Content | None:
+def find(path: str, query: dict[str, str]) -> ResponseBody | None:
     if path == "/broken":
         raise RuntimeError("no page")
-    return {"/": Content("text/html", b"hello"), "/large": Content("text/plain", BODY)}.get(path)
+    return {"/": ResponseBody("text/html", b"hello"), "/large": ResponseBody("text/plain", BODY)}.get(path)
 
 
 @pytest.fixture(scope="module")

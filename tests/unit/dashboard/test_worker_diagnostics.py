@@ -9,12 +9,12 @@ import pytest
 from sparkdl.dashboard.diagnostics import diagnose
 from sparkdl.dashboard.log_capture import LogEntry, WarningHandler
 from sparkdl.dashboard.workers import WorkerTimeline, split_time
-from sparkdl.train.profiling.usage import Usage, WorkerTable
+from sparkdl.train.profiling.usage import Usage, WorkerUsage
 
 
-def make_usage(*rows: tuple[float, float, float], cpu: float = 1.0) -> WorkerTable:
+def make_usage(*rows: tuple[float, float, float], cpu: float = 1.0) -> WorkerUsage:
     """Build worker usage from (data, compute, blocked) seconds per rank. Busy workers use `cpu` cores."""
-    table = WorkerTable(len(rows), began=100.0)
+    table = WorkerUsage(len(rows), began=100.0)
     for rank, (data, compute, exposed) in enumerate(rows):
         table.note(rank, Usage(data, compute, exposed, cpu * (data + compute)))
         table.places[rank] = f"host-{rank}"
@@ -70,7 +70,7 @@ def test_restart_resets_the_timeline() -> None:
     assert summary["course_times"] == [60, 63]
 
 
-def run_diagnostics(table: WorkerTable, *, seconds: int = 20, warmup: WorkerTable | None = None) -> list[str]:
+def run_diagnostics(table: WorkerUsage, *, seconds: int = 20, warmup: WorkerUsage | None = None) -> list[str]:
     """Diagnose a fit whose workers accrue the usage in `table` every ten seconds, after an optional warm-up."""
     timeline, rate = WorkerTimeline(), table.spent / 10
     for second in range(1, seconds + 1):
@@ -159,7 +159,7 @@ def test_warnings_are_still_shown_where_nobody_has_set_up_logging(
 
 
 def test_spark_job_overhead_counts_as_blocked_time() -> None:
-    table = WorkerTable(2)
+    table = WorkerUsage(2)
     for _ in range(3):
         shares_ = {0: ("a", Usage(1, 2, cpu_s=3, memory_bytes=7)), 1: ("b", Usage(0, 1))}
         table.add_job(shares_, seconds=5)

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 
 from sparkdl.data import DataSpec, Number, resolve
-from sparkdl.data.schema import aligned
+from sparkdl.data.schema import align_packing
 from sparkdl.errors import ConfigError, DataError
 
 SPEC = DataSpec(("x",), "y")
@@ -159,16 +159,16 @@ def test_validation_types_must_match_training_types():
         return resolve(spec, pa.schema({"x": pa.list_(x), "y": y}))
 
     train = packing(pa.int32(), pa.int32())
-    assert aligned(packing(pa.int16(), pa.int64()), train).features.dtype == "int32"
+    assert align_packing(packing(pa.int16(), pa.int64()), train).features.dtype == "int32"
     mixed = resolve(DataSpec(("a", "b"), "y"), SCHEMA)
     narrow = pa.schema({"a": pa.float32(), "b": pa.int16(), "y": pa.int32()})
-    assert aligned(resolve(DataSpec(("a", "b"), "y"), narrow), mixed).features.dtype == "float64,int64"
+    assert align_packing(resolve(DataSpec(("a", "b"), "y"), narrow), mixed).features.dtype == "float64,int64"
     with pytest.raises(DataError, match="'a' is float64 in the validation data but float32 in the training data"):
-        aligned(mixed, resolve(DataSpec(("a", "b"), "y"), narrow))
+        align_packing(mixed, resolve(DataSpec(("a", "b"), "y"), narrow))
     with pytest.raises(DataError, match="column 'x' is float32 in the validation data"):
-        aligned(packing(pa.float64(), pa.int32()), train)
+        align_packing(packing(pa.float64(), pa.int32()), train)
     with pytest.raises(DataError, match="column 'y' is string in the validation data but int64 in the training data"):
-        aligned(packing(pa.int32(), pa.string()), train)
+        align_packing(packing(pa.int32(), pa.string()), train)
 
 
 @pytest.mark.parametrize(
@@ -182,4 +182,4 @@ def test_validation_types_must_match_training_types():
 )
 def test_sharding_needs_a_label_and_one_validation_source(spec, parts, second, words):
     with pytest.raises(ConfigError, match=words):
-        spec.check_spool(parts, second)
+        spec.check_for_training(parts, second)

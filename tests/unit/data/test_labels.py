@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sparkdl.data import LabelMap
-from sparkdl.data.labels import slips
+from sparkdl.data.labels import find_label_typos
 from sparkdl.errors import DataError
 
 BIG = 2**53 + 1  # no float64 equals it
@@ -93,7 +93,7 @@ def test_unknown_labels_are_named(classes, raw, words):
     with pytest.raises(DataError, match=words):
         labels.encode(array)
     with pytest.raises(DataError, match=words.split(r" \(")[0].split(r"\.")[0]):
-        labels.taking(dict.fromkeys(raw, 1))
+        labels.extend(dict.fromkeys(raw, 1))
 
 
 def test_unknown_labels_may_map_to_a_value():
@@ -131,24 +131,24 @@ def test_explicit_class_order_is_kept():
 
 def test_fine_tuning_appends_new_classes() -> None:
     labels = LabelMap(("b", "a"), grows=True)
-    assert labels.taking({"a": 1, "d": 1, "c": 1}) == LabelMap(("b", "a", "c", "d"))
-    assert labels.taking({"a": 1}) == LabelMap(("b", "a"))
-    assert LabelMap((2, 1), grows=True).taking({1.0: 1, 3.0: 1}) == LabelMap((2, 1, 3))
+    assert labels.extend({"a": 1, "d": 1, "c": 1}) == LabelMap(("b", "a", "c", "d"))
+    assert labels.extend({"a": 1}) == LabelMap(("b", "a"))
+    assert LabelMap((2, 1), grows=True).extend({1.0: 1, 3.0: 1}) == LabelMap((2, 1, 3))
     for wrong in ({1.5: 1}, {"a": 1}):
         with pytest.raises(DataError):
-            LabelMap((2, 1), grows=True).taking(wrong)
+            LabelMap((2, 1), grows=True).extend(wrong)
 
 
 def test_misspelled_labels_give_a_warning() -> None:
-    blanks, slip = slips({" <=50K": 24_720, " >50K": 7_841, " <=5OK": 1})
+    blanks, slip = find_label_typos({" <=50K": 24_720, " >50K": 7_841, " <=5OK": 1})
     assert blanks.startswith("some labels begin or end with whitespace, such as ' <=50K'")
     assert slip.startswith("class ' <=5OK' (1 row) looks like a misspelling of ' <=50K' (24,720 rows).")
-    assert [*slips({"fraud": 492, "no fraud": 284_315})] == []  # rare, but not a typo
-    assert [*slips({"cat": 5, "dog": 9_000})] == []
-    assert [*slips({1: 1, 11: 5_000})] == []
-    assert "'LATE' (1 row) looks like a misspelling of 'late'" in next(slips({"late": 11, "LATE": 1}))
+    assert [*find_label_typos({"fraud": 492, "no fraud": 284_315})] == []  # rare, but not a typo
+    assert [*find_label_typos({"cat": 5, "dog": 9_000})] == []
+    assert [*find_label_typos({1: 1, 11: 5_000})] == []
+    assert "'LATE' (1 row) looks like a misspelling of 'late'" in next(find_label_typos({"late": 11, "LATE": 1}))
 
 
 def test_unknown_label_error_suggests_the_closest_class() -> None:
     with pytest.raises(DataError, match=r"Did you mean '<=50K'\? Labels must be spelled"):
-        LabelMap(("<=50K", ">50K")).taking({"<=50K.": 3, ">50K.": 2})
+        LabelMap(("<=50K", ">50K")).extend({"<=50K.": 3, ">50K.": 2})

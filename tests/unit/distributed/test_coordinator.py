@@ -21,7 +21,7 @@ from sparkdl.comm import PeerAborted, TransportOptions
 from sparkdl.comm.transport import handshake as handshake_module
 from sparkdl.comm.transport.auth import ConnectionId, Identity, client_handshake
 from sparkdl.comm.transport.handshake import MAX_REFUSALS, MIN_UNKNOWN, Handshake
-from sparkdl.comm.transport.stream import stream_over
+from sparkdl.comm.transport.stream import wrap_socket
 from sparkdl.distributed.driver import coordinator
 from sparkdl.distributed.driver.coordinator import GONE, Coordinator
 from sparkdl.distributed.protocol import wire
@@ -99,7 +99,7 @@ def in_thread(fn: Callable[[], Any]) -> Callable[[], Any]:
 
 def authenticate(sock: socket.socket, rank: int) -> None:
     """Connect as a rank, with the secret; the socket blocks afterwards."""
-    stream = stream_over(sock, None, "127.0.0.1")
+    stream = wrap_socket(sock, None, "127.0.0.1")
     handshake = Handshake(stream, client_handshake(identity(rank), ConnectionId(SIZE, 0)))
     while events := handshake.advance():
         stream.wait(events, 30.0)

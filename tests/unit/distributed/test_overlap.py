@@ -149,7 +149,7 @@ def test_every_layer_reports_its_gradients(case: LayerCase, bucket_bytes: int) -
     x = case.make_x(np.random.default_rng(1), (3, *case.in_shape))
 
     def pass_into(grad: nn.Array, ready: Callable[[str], None] | None) -> None:
-        ctx = nn.Ctx(train=True, rng=np.random.default_rng(2), exchange=nn.Exchange(ready=ready))
+        ctx = nn.Ctx(train=True, rng=np.random.default_rng(2), exchange=nn.CommunicationHooks(ready=ready))
         p, g = layout.tree(params), layout.tree(grad)
         y, cache = run_forward(case.layer, p, x, ctx)
         run_backward(case.layer, p, cache, np.ones_like(y), g, ctx)

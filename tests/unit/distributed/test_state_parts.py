@@ -14,7 +14,7 @@ from sparkdl.errors import TrainingError
 from sparkdl.nn import Layout
 from sparkdl.nn.initializers import Zeros
 from sparkdl.nn.layer import ParamSpec
-from sparkdl.train import Run
+from sparkdl.train import TrainState
 
 WHOLE = Layout(
     {"a": ParamSpec((2, 6), Zeros()), "b": ParamSpec((3,), Zeros()), "mean": ParamSpec((2,), Zeros(), False)}
@@ -32,12 +32,12 @@ PARTS = StateParts(
 MEMORY = "strategy/own/memory/0/residual"
 
 
-def run(value: float) -> Run:
+def run(value: float) -> TrainState:
     params = value * np.arange(1.0, 18)
-    return Run(params, {"m": 10 * params[:15], "t": np.array([int(value)])}, epoch_metrics=np.zeros(3))
+    return TrainState(params, {"m": 10 * params[:15], "t": np.array([int(value)])}, epoch_metrics=np.zeros(3))
 
 
-def held(state: Run, part: int) -> dict[str, np.ndarray]:
+def held(state: TrainState, part: int) -> dict[str, np.ndarray]:
     return {name: a for name, a in PARTS.take(part, state.state().arrays) if name != "metrics"}
 
 

@@ -12,7 +12,7 @@ import pytest
 
 import sparkdl
 from sparkdl.config import from_dict
-from sparkdl.lake.registry.mlflow import mirror
+from sparkdl.lake.registry.mlflow import sync_champion_alias
 from sparkdl.lake.registry.store import Registry
 from sparkdl.storage.files import LocalFiles
 from tests.support.lakes import TABLES, Tables, day, run_night
@@ -26,7 +26,7 @@ def test_alias_follows_promotion_and_rollback(tmp_path: Path, monkeypatch: pytes
     monkeypatch.chdir(tmp_path)
     uri = f"sqlite:///{tmp_path}/mlflow.db"
     registry = Registry(LocalFiles(), str(tmp_path), "blobs")
-    assert mirror(registry, uri) is None
+    assert sync_champion_alias(registry, uri) is None
     lake = Tables({number: day(number) for number in range(1, 6)})
     config = from_dict(TABLES | {"registry": {"path": str(tmp_path), "name": "blobs", "mlflow": uri}})
     for as_of in (3, 4):
@@ -39,7 +39,7 @@ def test_alias_follows_promotion_and_rollback(tmp_path: Path, monkeypatch: pytes
 
     assert champion() == ("2", "000002")
     registry.rollback()
-    assert mirror(registry, uri) == "1"
+    assert sync_champion_alias(registry, uri) == "1"
     assert champion() == ("1", "000001")
     assert len(client.search_model_versions("name = 'blobs'")) == 2
     mlflow.set_tracking_uri(uri)
@@ -87,6 +87,6 @@ def test_recreated_registry_is_matched_by_content(tmp_path: Path, monkeypatch: p
     run_night(config, old, lake, 3)
     run_night(config, new, lake, 4)
     for registry, expected in ((old, "1"), (new, "2"), (new, "2"), (old, "1")):
-        assert mirror(registry, uri) == expected
+        assert sync_champion_alias(registry, uri) == expected
         champion = RestrictedClient(uri).get_model_version_by_alias(name, "champion")
         assert (str(champion.version), champion.tags["sparkdl_version"]) == (expected, "000001")

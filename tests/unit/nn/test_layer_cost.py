@@ -420,7 +420,7 @@ def test_memory_moved_between_layers(layer: nn.Layer, in_shape: Any, moved: int)
 def test_costs_add_up() -> None:
     a, b = Cost(1, 2, 3, 4, 5), Cost(10, 20, 30, 40, 50)
     assert a.then(b) == Cost(11, 22, 33, 44, 55)
-    assert a.beside(b) == b.beside(a) == Cost(11, 22, 30, 44, 55)
+    assert a.in_parallel_with(b) == b.in_parallel_with(a) == Cost(11, 22, 30, 44, 55)
     assert a.times(3) == Cost(3, 6, 3, 12, 15)
 
 

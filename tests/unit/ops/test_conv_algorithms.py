@@ -13,7 +13,7 @@ import pytest
 from sparkdl.compiled import compiling
 from sparkdl.nn import Conv2D, Ctx
 from sparkdl.ops import algorithms, conv, direct, fft, winograd
-from sparkdl.ops.algorithms import ALGORITHMS, Problem, choose, choose_by_heuristic, default_algorithm, tune
+from sparkdl.ops.algorithms import ALGORITHMS, ConvProblem, choose, choose_by_heuristic, default_algorithm, tune
 from sparkdl.ops.window import Window
 from tests.support.conv_cases import CASES, Case, by_loops, each_case
 
@@ -49,8 +49,8 @@ def blocks(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> N
         monkeypatch.setattr(winograd, "MAX_TILES", 3)
 
 
-def problem(case: Case, rows: int = 3) -> Problem:
-    return Problem((rows, *case.size, case.channels), case.filters, case.win, case.groups, "<f8")
+def problem(case: Case, rows: int = 3) -> ConvProblem:
+    return ConvProblem((rows, *case.size, case.channels), case.filters, case.win, case.groups, "<f8")
 
 
 class Reference(NamedTuple):
@@ -163,7 +163,7 @@ def test_heuristic_selects_the_expected_algorithm(case: Case, name: str, strict_
 
 
 def test_strict_mode_excludes_less_accurate_algorithms() -> None:
-    shape = Problem((64, 32, 32, 64), 64, PADDED, 1, "<f4")
+    shape = ConvProblem((64, 32, 32, 64), 64, PADDED, 1, "<f4")
     with compiling(True), default_algorithm(strict=True):
         assert choose("auto", shape) is ALGORITHMS["winograd2"]
         assert choose("winograd4", shape) is ALGORITHMS["winograd4"]  # asked for by name
@@ -171,7 +171,7 @@ def test_strict_mode_excludes_less_accurate_algorithms() -> None:
 
 
 def test_inapplicable_default_falls_back_to_the_heuristic() -> None:
-    strided = Problem((2, 8, 8, 4), 4, Window((3, 3), (2, 2)), 1, "<f4")
+    strided = ConvProblem((2, 8, 8, 4), 4, Window((3, 3), (2, 2)), 1, "<f4")
     with default_algorithm("winograd4"):
         assert choose("auto", strided) is ALGORITHMS[choose_by_heuristic(strided)]
         assert choose("auto", strided._replace(win=PADDED)) is ALGORITHMS["winograd4"]
@@ -193,7 +193,7 @@ def test_tuner_selects_and_caches_the_fastest_algorithm(monkeypatch: pytest.Monk
         return cost[runs[-1]]
 
     monkeypatch.setattr(algorithms, "_time_call", seconds)
-    shape = Problem((2, 9, 9, 3), 5, PADDED, 1, "<f4")
+    shape = ConvProblem((2, 9, 9, 3), 5, PADDED, 1, "<f4")
     try:
         assert tune(shape, False, False) == "winograd4"
         assert {name: runs.count(name) for name in cost} == {
@@ -212,9 +212,9 @@ def test_tuner_selects_and_caches_the_fastest_algorithm(monkeypatch: pytest.Monk
 
 
 def test_tuner_works_with_real_timings() -> None:
-    name = tune(Problem((2, 6, 6, 3), 4, PADDED, 1, "<f4"), False, False)
+    name = tune(ConvProblem((2, 6, 6, 3), 4, PADDED, 1, "<f4"), False, False)
     assert name in ALGORITHMS
-    assert tune(Problem((0, 6, 6, 3), 4, PADDED, 1, "<f4"), False, False) == "im2row"
+    assert tune(ConvProblem((0, 6, 6, 3), 4, PADDED, 1, "<f4"), False, False) == "im2row"
 
 
 @pytest.mark.parametrize("name", ["auto", "rule", "tuned", *ALGORITHMS])
@@ -232,7 +232,7 @@ def test_layer_output_is_the_same_for_every_algorithm(name: str) -> None:
 def test_typo_in_environment_variable_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sparkdl.ops.algorithms._preferred", "diret")
     with pytest.raises(ValueError, match=r"'diret' in SPARKDL_CONV\. Did you mean 'direct'"):
-        choose("auto", Problem((1, 8, 8, 4), 4, PADDED, 1, "float32"))
+        choose("auto", ConvProblem((1, 8, 8, 4), 4, PADDED, 1, "float32"))
 
 
 def test_layer_rejects_unknown_algorithm() -> None:

@@ -18,7 +18,7 @@ SHAPES = [(1, 8, 16), (2, 3, 1), (5, 17, 33), (121, 64, 16), (130, 259, 47), (7,
 
 @pytest.fixture(params=[True, False], ids=["compiled", "numpy"], autouse=True)
 def kernels(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[bool]:
-    monkeypatch.setattr(fast, "multiplies_alone", lambda: True)
+    monkeypatch.setattr(fast, "is_blas_single_threaded", lambda: True)
     with compiling(request.param):
         yield request.param
 
@@ -30,7 +30,7 @@ def drawn(*shape: int, dtype: Any = "f4") -> Array:
 
 def check(x: Array, W: Array, bias: Array | None = None) -> Array:
     """Each input is off by half a step at most, and each weight by half its scale."""
-    matrix = Int8Matrix.rounded(W)
+    matrix = Int8Matrix.quantize(W)
     got = matmul_int8(x, matrix, bias)
     assert (got.dtype, got.shape) == (x.dtype, (len(x), W.shape[1]))
     x, W = x.astype(np.float64), W.astype(np.float64)
@@ -51,7 +51,7 @@ def test_error_is_bounded_for_all_shapes(rows: int, inner: int, cols: int, dtype
     check(x, W)
     check(np.maximum(x, 0), W, bias)
     check(np.asfortranarray(-np.abs(x) - 3), np.asfortranarray(W), bias)
-    assert matmul_int8(x[:0], Int8Matrix.rounded(W)).shape == (0, cols)
+    assert matmul_int8(x[:0], Int8Matrix.quantize(W)).shape == (0, cols)
 
 
 @pytest.mark.parametrize("sign", [1, -1])
@@ -75,7 +75,7 @@ def test_small_integer_inputs_give_exact_products() -> None:
 def test_columns_of_equal_weights_are_exact() -> None:
     """All weights of such a column round alike, so refitting the scale removes the error."""
     x, W = np.full((4, 256), 7, np.float32), np.full((256, 16), 5, np.float32)
-    np.testing.assert_allclose(matmul_int8(x, Int8Matrix.rounded(W)), x @ W, rtol=1e-6)
+    np.testing.assert_allclose(matmul_int8(x, Int8Matrix.quantize(W)), x @ W, rtol=1e-6)
 
 
 def test_legacy_weights_are_requantized_to_avoid_overflow() -> None:
@@ -85,19 +85,19 @@ def test_legacy_weights_are_requantized_to_avoid_overflow() -> None:
 
 def test_nonfinite_rows_do_not_affect_other_rows() -> None:
     x, W = drawn(9, 70), drawn(70, 30)
-    whole = matmul_int8(x, Int8Matrix.rounded(W))
+    whole = matmul_int8(x, Int8Matrix.quantize(W))
     for row, odd in ((1, np.nan), (2, np.inf), (4, -np.inf), (5, -np.nan)):
         x[row, 3 * row] = odd
-    got = matmul_int8(x, Int8Matrix.rounded(W))
+    got = matmul_int8(x, Int8Matrix.quantize(W))
     np.testing.assert_array_equal(np.isnan(got).all(axis=1), [row in (1, 2, 4, 5) for row in range(9)])
     fine = ~np.isnan(got[:, 0])
     np.testing.assert_array_equal(got[fine], whole[fine])
     x[0] = 0
-    np.testing.assert_array_equal(matmul_int8(x, Int8Matrix.rounded(0 * W), np.ones(30, np.float32))[0], 1)
+    np.testing.assert_array_equal(matmul_int8(x, Int8Matrix.quantize(0 * W), np.ones(30, np.float32))[0], 1)
 
 
 def test_compiled_result_is_bitwise_identical_to_numpy(kernels: bool) -> None:
-    x, matrix = drawn(500, 128), Int8Matrix.rounded(drawn(128, 64))
+    x, matrix = drawn(500, 128), Int8Matrix.quantize(drawn(128, 64))
     with compiling(not kernels):
         other = matmul_int8(x, matrix)
     np.testing.assert_array_equal(matmul_int8(x, matrix), other)

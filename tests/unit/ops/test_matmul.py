@@ -11,7 +11,7 @@ import pytest
 
 from sparkdl._typing import Array
 from sparkdl.compiled import compiling, flat_view
-from sparkdl.compiled.blas import alike_rows
+from sparkdl.compiled.blas import batch_invariant_matmul
 from sparkdl.ops.fast import matmul as fast
 from sparkdl.ops.matmul import add_matmul, matmul
 
@@ -40,7 +40,7 @@ def kernels(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(fast, "AVX512", True)
     monkeypatch.setattr(fast, "MIN_WORK", 0)
     monkeypatch.setattr(fast, "MIN_TERMS", 1)
-    monkeypatch.setattr(fast, "multiplies_alone", lambda: True)
+    monkeypatch.setattr(fast, "is_blas_single_threaded", lambda: True)
     with compiling(request.param):
         yield request.param
 
@@ -50,7 +50,7 @@ def kernels(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
 def test_batch_invariant_mode_is_bitwise_independent_of_batch_size(dtype: str, inner: int, cols: int) -> None:
     """Only the compiled kernel guarantees this."""
     a, b = drawn(133, inner, dtype=dtype), drawn(inner, cols, dtype=dtype)
-    with compiling(True), alike_rows():
+    with compiling(True), batch_invariant_matmul():
         whole = matmul(a, b)
         for start, stop in ((0, 1), (1, 33), (32, 64), (50, 133)):
             assert np.array_equal(matmul(a[start:stop], b), whole[start:stop])

@@ -162,8 +162,8 @@ def test_on_plateau_ignores_epochs_without_its_metric() -> None:
     for logs in ({"val_accuracy": 0.9, "val_loss": 1}, {"val_loss": 2}, {"val_loss": 3}):
         schedule.observe(state, logs)
     assert state == {"factor": 1.0, "best": 0.9, "bad": 0}
-    assert schedule.watches == WarmUp(steps=3, then=schedule).watches == "val_accuracy"
-    assert Cosine().watches is WarmUp(steps=3).watches is None
+    assert schedule.monitored_metric == WarmUp(steps=3, then=schedule).monitored_metric == "val_accuracy"
+    assert Cosine().monitored_metric is WarmUp(steps=3).monitored_metric is None
 
 
 def test_on_plateau_resumes_from_json() -> None:

@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 
 from sparkdl.__main__ import main
-from sparkdl.cli.command import sizes
+from sparkdl.cli.command import parse_worker_counts
 from sparkdl.comm.compress import TopK
 from sparkdl.comm.cost import COSTS, LinkCost
 from sparkdl.config import load
 from sparkdl.errors import DataError
 from sparkdl.planner.local_step import StepTime, measure_step
-from sparkdl.planner.scaling import ScalingRow, scaling_rows, table
-from sparkdl.planner.task import planned_task
+from sparkdl.planner.scaling import ScalingRow, format_scaling_table, scaling_rows
+from sparkdl.planner.task import build_planning_task
 from sparkdl.simulate import Cluster, Compute, simulate
 from sparkdl.strategies import STRATEGIES, AllReduce, Gossip, ModelAveraging
 from tests import catalogue
@@ -47,13 +47,13 @@ def rows(capsys: pytest.CaptureFixture[str], *args: str) -> list[dict[str, float
     ],
 )
 def test_worker_count_ranges_are_parsed(text: str, expected: list[int]) -> None:
-    assert sizes(text) == expected
+    assert parse_worker_counts(text) == expected
 
 
 @pytest.mark.parametrize("text", ["", "0", "eight", "8..4", "1..9:0", "70000", "8,,9", "-3", "1:2"])
 def test_invalid_worker_counts_are_rejected(text: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(argparse.ArgumentTypeError, match="takes numbers of workers"):
-        sizes(text)
+        parse_worker_counts(text)
     with pytest.raises(SystemExit) as error:
         main(["simulate", CONF, f"--workers={text}"])
     assert error.value.code == 2
@@ -113,7 +113,7 @@ def test_compute_time_follows_the_per_worker_batch(
 
 @pytest.mark.parametrize("schedule", ["on_plateau", "cosine", "one_cycle"])
 def test_step_can_be_measured_with_a_stateful_schedule(schedule: str) -> None:
-    task = planned_task(load(ROOT / "conf" / "wine.toml", [f"schedule.name={schedule}"]))
+    task = build_planning_task(load(ROOT / "conf" / "wine.toml", [f"schedule.name={schedule}"]))
     assert measure_step(task, 4).update_s > 0
 
 
@@ -121,7 +121,7 @@ def test_step_can_be_measured_with_a_stateful_schedule(schedule: str) -> None:
 def test_model_shape_is_inferred_from_the_data(name: str) -> None:
     """From the data, read here: 10 classes of digits, 3 cultivars of wine with 13 features."""
     config = load(ROOT / "conf" / f"{name}.toml")
-    task = planned_task(config)
+    task = build_planning_task(config)
     model = task.model
     assert (model.in_shape, model.out_shape) == {"digits": ((8, 8, 1), (10,)), "wine": ((13,), (3,))}[name]
     step = measure_step(task, 4)
@@ -149,7 +149,7 @@ def test_regression_and_token_models_can_be_simulated(tmp_path: Path) -> None:
     path = tmp_path / "c.toml"
     path.write_text(text)
     config = load(path)
-    task = planned_task(config)
+    task = build_planning_task(config)
     assert task.model.out_shape == (10,)
     assert measure_step(task, 3).gradient_s > 0
 
@@ -157,7 +157,7 @@ def test_regression_and_token_models_can_be_simulated(tmp_path: Path) -> None:
 def test_data_is_not_needed_if_shape_and_classes_are_given(capsys: pytest.CaptureFixture[str]) -> None:
     conf = str(ROOT / "conf" / "mnist.toml")
     with pytest.raises(DataError, match=r"Set data\.shape and data\.classes to skip reading it"):
-        planned_task(load(conf, ["data.train=nowhere"]))
+        build_planning_task(load(conf, ["data.train=nowhere"]))
     assert main(["simulate", conf, "--workers=2", "--set", "data.train=nowhere"]) == 3
     assert capsys.readouterr().err.startswith("error: Cannot infer the model's shape from data.train: ")
     assert len(rows(capsys, conf, *FIXED_COMPUTE, "--workers=2", "--set", "data.train=nowhere")) == 1
@@ -182,10 +182,10 @@ def test_several_configurations_in_one_table(capsys: pytest.CaptureFixture[str])
 
 def test_single_configuration_has_no_name_column() -> None:
     row = ScalingRow("a", 8, 0.1, 9.5, 12_345.6, 0.951, 0.02, 3.5, 7, 0.049)
-    first, second = table([row]).splitlines()
+    first, second = format_scaling_table([row]).splitlines()
     assert first == "workers  steps/s  samples/s  MB/step  staleness  waiting  efficiency"
     assert second == "      8      9.5     12,346     0.02    3.5 / 7       5%       95.1%  ###################"
-    assert table([row._replace(efficiency=40.0)]).endswith("#" * 30)  # the bar length is capped
+    assert format_scaling_table([row._replace(efficiency=40.0)]).endswith("#" * 30)  # the bar length is capped
 
 
 @pytest.mark.parametrize("form", ["png", "svg"])

@@ -94,7 +94,7 @@ def test_published_timm_resnet_agrees(hf, tmp_path):
     # The zoo's ResNet-18 reads timm's tensor names by separate code.
     tensors = load_file(hf_hub_download(RESNET, "model.safetensors"))
     model = nn.Model(nn.zoo.resnet18(encoder.in_shape, 1000), nn.MSE(), encoder.in_shape)
-    nn.take_weights(model.layout, params := np.zeros(model.layout.size, np.float32), tensors)
+    nn.copy_matching_weights(model.layout, params := np.zeros(model.layout.size, np.float32), tensors)
     x = (encoder.processor(images) / 255 - [0.485, 0.456, 0.406]) / [0.229, 0.224, 0.225]
     np.testing.assert_allclose(
         expected @ tensors["fc.weight"].T + tensors["fc.bias"], model.outputs(params, x), atol=1e-3

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sparkdl.config import SCHEMA, Where
+from sparkdl.config import SCHEMA, ConfigLocation
 from sparkdl.nn import Dense, Layer, Model, Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.codec import encode
 from sparkdl.nn.zoo import cnn
@@ -39,7 +39,7 @@ LAYERS = tuple(encode(layer) for layer in cnn((8, 8, 1), 10, filters=(8, 16), hi
 
 def work(values: Any) -> float | None:
     """Operations of a network for images of 8 x 8 pixels, or None where there is no such network."""
-    layers = SCHEMA.convert(tuple[Layer, ...], values.get(LAYERS_KEY, LAYERS), Where("test", "layers"))
+    layers = SCHEMA.convert(tuple[Layer, ...], values.get(LAYERS_KEY, LAYERS), ConfigLocation("test", "layers"))
     try:
         return float(Model(Sequential(layers), SoftmaxCrossEntropy(), (8, 8, 1)).net.cost((8, 8, 1)).work)
     except ValueError:

@@ -46,7 +46,7 @@ from sparkdl.simulate import (
 )
 from sparkdl.simulate.choice import resolve_algorithm
 from sparkdl.simulate.delivery import SimulatedMessage, deliver
-from sparkdl.simulate.lockstep import ROTATIONAL, advance, lockstep_rows, rotated_rows
+from sparkdl.simulate.lockstep import ROTATIONAL, advance, lockstep_rows, vectorize_symmetric_schedule
 from sparkdl.simulate.ports import finish_times
 
 N = 25e6
@@ -111,7 +111,10 @@ def test_vectorized_ring_matches_event_simulation(schedule, size, per_host):
     cluster = Cluster(size, per_host=per_host, within=LinkCost(1e-6, 1e-10, 1e-10))
     count, segment, starts = 96 * size, 10, np.random.default_rng(size).random(size) * 1e-3
     plans = [materialize_steps(schedule, rank, size, count, segment) for rank in range(size)]
-    rotated, result = rotated_rows(schedule, count, segment, 4, cluster), lockstep_rows(plans, 4, cluster)
+    rotated, result = (
+        vectorize_symmetric_schedule(schedule, count, segment, 4, cluster),
+        lockstep_rows(plans, 4, cluster),
+    )
     for a, b in zip(rotated, result, strict=True):
         for x, y in zip(a, b, strict=True):
             np.testing.assert_allclose(x, y, rtol=1e-15)
@@ -335,7 +338,7 @@ def test_activation_transfers_add_to_pipeline_time():
 
 
 def test_few_rows_make_few_microbatches():
-    assert [SimulatedPipeline(4).for_rows(4, rows).microbatches for rows in (1, 4, 8, 1000)] == [1, 2, 4, 16]
+    assert [SimulatedPipeline(4).for_batch_size(4, rows).microbatches for rows in (1, 4, 8, 1000)] == [1, 2, 4, 16]
 
 
 def test_replica_allreduce_overlaps_the_last_microbatch():

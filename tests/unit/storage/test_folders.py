@@ -12,7 +12,7 @@ import pytest
 from sparkdl.errors import ConfigError
 from sparkdl.storage import folders
 from sparkdl.storage.files import LocalFiles
-from sparkdl.storage.folders import publish_folder, published, replaced_folder
+from sparkdl.storage.folders import find_published_folder, publish_folder, replace_folder
 
 FILES = LocalFiles()
 OLD, NEW = {"a": b"old", "b": b"old"}, {"a": b"new", "b": b"new"}
@@ -53,7 +53,9 @@ def test_old_or_new_folder_survives_a_kill(tmp_path: Path, operation: str, at: i
     command = [sys.executable, "-c", KILLED, path, operation, str(at), when]
     died = subprocess.run(command, env={**os.environ, "PYTHONPATH": os.getcwd()}, timeout=120, check=False)
     assert died.returncode == -9
-    assert contents(published(FILES, path, OLD)) == (NEW if (operation, at, when) == ("rename", 2, "after") else OLD)
+    assert contents(find_published_folder(FILES, path, OLD)) == (
+        NEW if (operation, at, when) == ("rename", 2, "after") else OLD
+    )
     with pytest.raises(FileExistsError):
         publish_folder(FILES, path, NEW)
     publish_folder(FILES, path, NEW, overwrite=True)
@@ -64,7 +66,7 @@ def test_old_or_new_folder_survives_a_kill(tmp_path: Path, operation: str, at: i
 def test_unfinished_first_write_is_ignored(tmp_path: Path) -> None:
     path = str(tmp_path / "model")
     FILES.write_bytes(str(tmp_path / ".model.new-0123abcd/a"), b"half")
-    assert published(FILES, path, NEW) == path
+    assert find_published_folder(FILES, path, NEW) == path
     publish_folder(FILES, path, NEW)
     assert os.listdir(tmp_path) == ["model"]
 
@@ -73,7 +75,7 @@ def test_leftovers_from_older_releases_are_cleaned_up(tmp_path: Path) -> None:
     path = str(tmp_path / "model")
     for name in (".model.0123abcd/a", ".model.0123abcd/b", ".model.txt", ".models.0123abcd/a"):
         FILES.write_bytes(str(tmp_path / name), b"old")
-    assert contents(published(FILES, path, OLD)) == OLD
+    assert contents(find_published_folder(FILES, path, OLD)) == OLD
     publish_folder(FILES, path, NEW, overwrite=True)
     assert sorted(os.listdir(tmp_path)) == [".model.txt", ".models.0123abcd", "model"]
 
@@ -89,12 +91,12 @@ def test_locked_folder_cannot_be_published(tmp_path: Path, monkeypatch: pytest.M
 def test_replaced_folder_swaps_only_on_success(tmp_path: Path) -> None:
     path = tmp_path / "scored"
     for text in ("old", "new"):
-        with replaced_folder(FILES, f"{path}/") as draft:
+        with replace_folder(FILES, f"{path}/") as draft:
             Path(draft).mkdir()
             (Path(draft) / "part").write_text(text)
             assert not path.exists() or (path / "part").read_text() == "old"
         assert (path / "part").read_text() == text
-    with pytest.raises(OSError, match="full"), replaced_folder(FILES, str(path)) as draft:
+    with pytest.raises(OSError, match="full"), replace_folder(FILES, str(path)) as draft:
         Path(draft).mkdir()
         raise OSError("full")
     assert (path / "part").read_text() == "new"

@@ -9,15 +9,15 @@ from typing import Any
 import pytest
 
 from sparkdl.storage.files import LocalFiles
-from sparkdl.storage.records import read_sealed, sealed
+from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
 
 
 @pytest.mark.parametrize("record", [{}, {"a": {}}, {"a": [1, {"crc32": 7}], "b": "}"}], ids=str)
 def test_checksum_round_trips_and_detects_changes(tmp_path: Path, record: dict[str, Any]) -> None:
-    text, path = sealed(record), tmp_path / "record.json"
+    text, path = encode_checksummed_json(record), tmp_path / "record.json"
     path.write_bytes(text)
-    assert read_sealed(LocalFiles(), str(path)) == record
+    assert read_checksummed_json(LocalFiles(), str(path)) == record
     assert json.loads(text).keys() == {*record, "crc32"}
     path.write_bytes(text.replace(b"{", b'{"x": 1', 1))
     with pytest.raises(ValueError, match="is damaged, or was changed by hand"):
-        read_sealed(LocalFiles(), str(path))
+        read_checksummed_json(LocalFiles(), str(path))

@@ -18,7 +18,7 @@ from sparkdl.config import from_dict
 from sparkdl.data import DataSpec
 from sparkdl.errors import TrainingError
 from sparkdl.strategies import AllReduce, Auto, Gossip, ModelParallel, Strategy, TreeAggregate
-from sparkdl.strategies.tree_aggregate import FixedCost
+from sparkdl.strategies.tree_aggregate import JobOverheadMonitor
 from sparkdl.train import Callback, Training
 from tests.support.reference import blobs, mlp
 
@@ -160,7 +160,7 @@ def test_default_worker_count_covers_one_model_replica() -> None:
 def test_warning_is_logged_when_job_overhead_dominates(
     job_s: float, work_s: float, left: int, warns: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    cost = FixedCost()
+    cost = JobOverheadMonitor()
     cost.note(5.0, work_s, left)  # the first job starts the workers
     for _ in range(100):
         cost.note(job_s, work_s, left)

@@ -9,7 +9,12 @@ import pytest
 
 from sparkdl.strategies.model_parallel.cuts import balanced_cuts
 from sparkdl.strategies.model_parallel.grid import Grid
-from sparkdl.strategies.model_parallel.schedule import PIPELINE_SCHEDULES, Work, held_at_once, idle_share
+from sparkdl.strategies.model_parallel.schedule import (
+    PIPELINE_SCHEDULES,
+    PipelinePass,
+    bubble_fraction,
+    count_peak_in_flight,
+)
 
 SIZES = [(stages, microbatches) for stages in (1, 2, 3, 4, 8) for microbatches in (1, 2, 3, 8, 13, 24)]
 
@@ -47,7 +52,7 @@ def test_idle_share_matches_the_formula(name: str, stages: int, microbatches: in
     seconds = played(name, stages, microbatches, chunks)
     if chunks == 1 or microbatches % stages == 0:
         assert seconds == pytest.approx(3.0 * (microbatches + (stages - 1) / chunks))
-        assert idle_share(stages, microbatches, chunks) == pytest.approx(1 - 3.0 * microbatches / seconds)
+        assert bubble_fraction(stages, microbatches, chunks) == pytest.approx(1 - 3.0 * microbatches / seconds)
 
 
 @pytest.mark.parametrize("name", PIPELINE_SCHEDULES)
@@ -69,9 +74,9 @@ def test_every_pass_runs_once_in_order(name: str, stages: int, microbatches: int
             assert sorted(passes) == list(itertools.product(range(microbatches), range(chunks)))
             assert passes == [work[1:] for work in orders[0] if work.kind == kind]
         for i, chunk in itertools.product(range(microbatches), range(chunks)):
-            assert order.index(Work("forward", i, chunk)) < order.index(Work("backward", i, chunk))
+            assert order.index(PipelinePass("forward", i, chunk)) < order.index(PipelinePass("backward", i, chunk))
         if chunks == 1:
-            assert held_at_once(order) == min(
+            assert count_peak_in_flight(order) == min(
                 microbatches, microbatches if name == "gpipe" else 2 * (stages - stage) - 1
             )
 

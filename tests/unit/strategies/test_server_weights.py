@@ -10,24 +10,24 @@ import numpy as np
 import pytest
 
 from sparkdl.optim import Clip
-from sparkdl.strategies.parameter_server.clocks import REMEMBERED, WholeClocks
-from sparkdl.strategies.parameter_server.weights import Contribution, OnArrival, WeightSlice
+from sparkdl.strategies.parameter_server.clocks import REMEMBERED, SynchronousShard
+from sparkdl.strategies.parameter_server.weights import AsynchronousShard, WeightSlice, WorkerPush
 
 
 def pushed(
     worker: int, clock: int, value: float, weight: float = 1.0, sequence: int | None = None, loss: float = 0.0
-) -> Contribution:
+) -> WorkerPush:
     """Build a push with mean gradient `value`, from rows of sample weight 1."""
     vec, buffers = np.array([value * weight]), np.array([value * weight])
-    return Contribution(worker, clock + 1 if sequence is None else sequence, clock, vec, buffers, weight, weight, loss)
+    return WorkerPush(worker, clock + 1 if sequence is None else sequence, clock, vec, buffers, weight, weight, loss)
 
 
-def whole(workers: int, quorum: int = 0, **settings: Any) -> WholeClocks:
-    return _shard(WholeClocks, workers, quorum=quorum, **settings)
+def whole(workers: int, quorum: int = 0, **settings: Any) -> SynchronousShard:
+    return _shard(SynchronousShard, workers, quorum=quorum, **settings)
 
 
-def arriving(workers: int, **settings: Any) -> OnArrival:
-    return _shard(OnArrival, workers, **settings)
+def arriving(workers: int, **settings: Any) -> AsynchronousShard:
+    return _shard(AsynchronousShard, workers, **settings)
 
 
 def _shard(kind: Any, workers: int, **settings: Any) -> Any:

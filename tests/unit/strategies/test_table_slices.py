@@ -12,11 +12,11 @@ from sparkdl.comm import CommError
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.nn import Dense, Embedding, Flatten, Model, Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.layout import Segment
-from sparkdl.strategies.allreduce.sharded_embeddings import TableShards
+from sparkdl.strategies.allreduce.sharded_embeddings import EmbeddingShards
 from sparkdl.strategies.parameter_server.client import TAG, Request, RequestKind
-from sparkdl.strategies.parameter_server.tables import TableServer, TableSlice
-from sparkdl.strategies.parameter_server.weights import Contribution, OnArrival, Update
-from sparkdl.train.sparse.embedding_tables import LargeTable, LargeTables
+from sparkdl.strategies.parameter_server.tables import EmbeddingServer, EmbeddingServerShard
+from sparkdl.strategies.parameter_server.weights import AsynchronousShard, Update, WorkerPush
+from sparkdl.train.sparse.embedding_tables import SparseEmbedding, SparseEmbeddings
 from tests.support.ranks import group
 
 ROWS = 10
@@ -29,14 +29,14 @@ def adding(params: Array, slots: dict[str, Array], segments: Sequence[Segment]) 
     return update
 
 
-def slice_of(rank: int) -> TableSlice:
+def slice_of(rank: int) -> EmbeddingServerShard:
     """Build one of two server shards of a layer and an embedding (10, 2) whose entries equal their row index."""
     model = Model(Sequential([Embedding(ROWS, 2), Flatten(), Dense(3)]), SoftmaxCrossEntropy(), (1,))
     (name,) = (s.name for s in model.layout.segments if s.shape == (ROWS, 2))
-    shards = TableShards(model, LargeTables((LargeTable((name,), (0,), ROWS),)), 2, divided=True)
+    shards = EmbeddingShards(model, SparseEmbeddings((SparseEmbedding((name,), (0,), ROWS),)), 2, divided=True)
     vec = np.ones(model.layout.size)
     model.layout.views(vec)[name][...] = np.arange(ROWS)[:, None]
-    return TableSlice(shards.held(rank), shards.parts().parts[rank].take(vec), {}, adding)
+    return EmbeddingServerShard(shards.held(rank), shards.parts().parts[rank].take(vec), {}, adding)
 
 
 def test_only_rows_that_were_sent_change() -> None:
@@ -46,7 +46,7 @@ def test_only_rows_that_were_sent_change() -> None:
     common = part.weights().size
     assert part.common == common
     contributions = [
-        Contribution(w, 1, 0, np.append(np.full(common, 0.5), values), np.empty(0), 1.0, 1, numbers=np.array(numbers))
+        WorkerPush(w, 1, 0, np.append(np.full(common, 0.5), values), np.empty(0), 1.0, 1, numbers=np.array(numbers))
         for w, (numbers, values) in enumerate([([0, 2], [10.0, 10, 20, 20]), ([2, 3], [100.0, 100, 200, 200])])
     ]
     vec, numbers = part.total(contributions)
@@ -61,7 +61,7 @@ def test_foreign_rows_are_rejected(numbers: list[int]) -> None:
         asked = np.array(numbers)
         sent = [client.isend(1, TAG, each) for each in (Request(RequestKind.ROWS, nbytes=16).array(), asked)]
         with pytest.raises(CommError, match="out of range or unsorted"):
-            TableServer(1, OnArrival(slice_of(0), 1), Uncompressed()).serve(server)
+            EmbeddingServer(1, AsynchronousShard(slice_of(0), 1), Uncompressed()).serve(server)
         assert len(sent) == 2
 
 
@@ -69,4 +69,4 @@ def test_oversized_row_request_is_rejected() -> None:
     with group("inproc", 2) as (client, server):
         client.isend(1, TAG, Request(RequestKind.ROWS, nbytes=1 << 40).array())
         with pytest.raises(CommError, match="row index size of 1099511627776 bytes"):
-            TableServer(1, OnArrival(slice_of(0), 1), Uncompressed()).serve(server)
+            EmbeddingServer(1, AsynchronousShard(slice_of(0), 1), Uncompressed()).serve(server)

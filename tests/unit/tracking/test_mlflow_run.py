@@ -18,7 +18,7 @@ from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.tracking import MlflowRun, TensorBoard
 from sparkdl.tracking.mlflow_model import build_connection_error
-from sparkdl.train import Callback, Run
+from sparkdl.train import Callback, TrainState
 
 mlflow = pytest.importorskip("mlflow")
 pytest.importorskip("sqlalchemy")
@@ -73,7 +73,7 @@ def test_fit_logs_params_metrics_and_a_loadable_model(uri: str) -> None:
 
 def test_failed_run_is_tagged_with_the_redacted_error(uri: str) -> None:
     class Failing(Callback):
-        def epoch_end(self, run: Run, logs: Any) -> None:
+        def epoch_end(self, run: TrainState, logs: Any) -> None:
             raise TrainingError("cannot write to https://me:hunter22@store.invalid/x")
 
     tracker = MlflowRun(uri)
@@ -112,7 +112,7 @@ def test_metrics_are_resent_after_an_outage(uri: str, caplog: pytest.LogCaptureF
     class Outage(Callback):
         """Makes MLflow requests fail during the second epoch."""
 
-        def epoch_end(self, run: Run, logs: Any) -> None:
+        def epoch_end(self, run: TrainState, logs: Any) -> None:
             send: Callable[..., Any] = mlflow.MlflowClient(uri, uri).log_batch
             background = tracker._background
             assert background is not None
@@ -134,7 +134,7 @@ def test_job_logs_test_metrics_and_registers_the_model(uri: str, tmp_path: Path)
     config = from_dict(
         {
             "data": {"train": "sizes.parquet", "test": "sizes.parquet", "features": SPEC.features, "label": "big"},
-            "training": {"epochs": 2, "batch_size": 20, "master": "threads"},
+            "training": {"epochs": 2, "batch_size": 20, "backend": "threads"},
             "tracking": {"mlflow": uri, "experiment": "nightly", "register": "size"},
         }
     )
@@ -149,10 +149,10 @@ def test_trackers_store_no_credentials(uri: str, tmp_path: Path) -> None:
     pytest.importorskip("tensorboardX")
 
     class Leak(Callback):
-        def begin(self, run: Run) -> None:
+        def begin(self, run: TrainState) -> None:
             run.settings = {**run.settings, "lake.options.aws_secret_access_key": "made-up-s3cret"}
 
-        def epoch_end(self, run: Run, logs: Any) -> None:
+        def epoch_end(self, run: TrainState, logs: Any) -> None:
             raise TrainingError("rejected made-up-s3cret")
 
     with pytest.raises(TrainingError):

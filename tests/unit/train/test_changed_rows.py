@@ -25,28 +25,28 @@ from sparkdl.optim import Adam
 from sparkdl.optim.outer import SlowMo
 from sparkdl.storage.files import LocalFiles
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, ParameterServer, Strategy, TreeAggregate
-from sparkdl.train import Callback, Checkpoints, Run
+from sparkdl.train import Callback, Checkpoints, TrainState
 from sparkdl.train.checkpoint import reader as checkpoint_files
 from sparkdl.train.checkpoint.reader import newest_checkpoint
 from sparkdl.train.sparse import dirty_rows as changed_rows
 from sparkdl.train.sparse import embedding_tables as tables
-from sparkdl.train.sparse.dirty_rows import RowMarks
-from sparkdl.train.sparse.embedding_tables import LargeTable, LargeTables
+from sparkdl.train.sparse.dirty_rows import DirtyRowTracker
+from sparkdl.train.sparse.embedding_tables import SparseEmbedding, SparseEmbeddings
 from tests.support.callbacks import Does
 from tests.support.case_groups import within
 
 SHAPES = {"a/W": (2, 3), "ids/E": (900, 3), "b/W": (4,), "words/E": (500, 1), "words/b": (500,)}
 LAYOUT = Layout({n: ParamSpec(s, Zeros()) for n, s in SHAPES.items()} | {"mean": ParamSpec((5,), Zeros(), False)})
-TABLES = LargeTables((LargeTable(("ids/E",), (0,), 900), LargeTable(("words/E", "words/b"), (1,), 500)))
+TABLES = SparseEmbeddings((SparseEmbedding(("ids/E",), (0,), 900), SparseEmbedding(("words/E", "words/b"), (1,), 500)))
 
 
-def begun() -> Run:
+def begun() -> TrainState:
     """Create a training state that tracks changed embedding rows."""
-    run, rng = Run(rng_vector(0, LAYOUT.size)), np.random.default_rng(1)
+    run, rng = TrainState(rng_vector(0, LAYOUT.size)), np.random.default_rng(1)
     run.opt_state = {"m": rng_vector(1, LAYOUT.num_trainable), "t": np.zeros(1, np.int64)}
     run.strategy_state = {"shared": rng_vector(2, LAYOUT.size), "own/m": rng.normal(size=(2, LAYOUT.num_trainable))}
     run.epoch_metrics = np.zeros(2)
-    run.marks = RowMarks(LAYOUT, TABLES)
+    run.marks = DirtyRowTracker(LAYOUT, TABLES)
     return run
 
 
@@ -54,7 +54,7 @@ def rng_vector(seed: int, size: int) -> Any:
     return np.random.default_rng(seed).normal(size=size).astype(np.float32)
 
 
-def advance(run: Run, steps: int, rng: np.random.Generator, count: int = 3) -> None:
+def advance(run: TrainState, steps: int, rng: np.random.Generator, count: int = 3) -> None:
     """Modify some embedding rows and all dense entries of every array."""
     for _ in range(steps):
         rows = np.unique(rng.integers(0, 1400, count))
@@ -66,10 +66,10 @@ def advance(run: Run, steps: int, rng: np.random.Generator, count: int = 3) -> N
                     vector[s.start : s.stop].reshape(s.shape)[at.get(s.name, slice(None))] += 1
         run.opt_state["t"] += 1
         run.step, run.step_in_epoch = run.step + 1, run.step_in_epoch + 1
-        run.note_changed(rows)
+        run.mark_rows_changed(rows)
 
 
-def contents(run: Run) -> dict[str, bytes]:
+def contents(run: TrainState) -> dict[str, bytes]:
     return {name: a.tobytes() for name, a in run.state().arrays.items()}
 
 
@@ -81,7 +81,7 @@ def state_of(path: Path) -> Any:
     return json.loads((path / "state.json").read_text())
 
 
-def restored(folder: Path) -> Run:
+def restored(folder: Path) -> TrainState:
     run = begun()
     assert kept(folder).restore(run)
     return run
@@ -111,7 +111,7 @@ def test_unknown_dirty_rows_force_a_full_checkpoint(tmp_path: Path) -> None:
         advance(run, 1, rng)
         if rows is None:
             run.params += 1
-            run.note_changed(None)
+            run.mark_rows_changed(None)
         saved.save(run)
         assert contents(restored(tmp_path)) == contents(run)
     assert ["builds_on" in state_of(tmp_path / f"step-{step:08d}") for step in (1, 2, 3)] == [False, False, True]
@@ -212,7 +212,7 @@ def test_no_full_disk_leaves_a_checkpoint_without_its_base(tmp_path: Path, seed:
         assert newest_checkpoint(LocalFiles(), str(folder)) is not None
         tensors = checkpoint_files._read(LocalFiles(), str(folder / name)).tensors
         own = {key: a.tobytes() for key, a in tensors.items()}
-        assert own == found[checkpoint_files.step_of(name)]
+        assert own == found[checkpoint_files.parse_step(name)]
 
 
 class Stops(Callback):
@@ -221,7 +221,7 @@ class Stops(Callback):
     def __init__(self, step: int) -> None:
         self.step = step
 
-    def step_end(self, run: Run, logs: Mapping[str, Any]) -> None:
+    def step_end(self, run: TrainState, logs: Mapping[str, Any]) -> None:
         if run.step >= self.step:
             run.stop("enough")
 

@@ -24,7 +24,7 @@ from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError, DataError, Interrupted, TrainingError
 from sparkdl.optim import SGD, Adam, Clip, OnPlateau, StepDecay
 from sparkdl.strategies.tree_aggregate import tree_depth
-from sparkdl.train import Callback, Run, TimeBudget, Training
+from sparkdl.train import Callback, TimeBudget, Training, TrainState
 from tests.support.reference import blobs, mlp, steps
 
 SPEC = DataSpec(features=("features",), label="label")
@@ -43,7 +43,7 @@ class Watch(Callback):
         self.steps: list[dict[str, float]] = []
         self.params: list[nn.Array] = []
 
-    def step_end(self, run: Run, logs: Any) -> None:
+    def step_end(self, run: TrainState, logs: Any) -> None:
         self.steps.append(dict(logs))
         self.params.append(run.params.copy())
 
@@ -73,11 +73,11 @@ def test_failure_calls_failed_instead_of_end() -> None:
     events: list[str] = []
 
     class Listener(Callback):
-        def failed(self, run: Run, error: BaseException) -> None:
+        def failed(self, run: TrainState, error: BaseException) -> None:
             events.append(f"{type(error).__name__} after step {run.step}")
             raise RuntimeError("the tracker is gone")  # which must not hide the error
 
-        def end(self, run: Run) -> None:
+        def end(self, run: TrainState) -> None:
             events.append("end")
 
     callbacks, net = [Listener(), Listener()], nn.Sequential((nn.Dense(4), nn.Dense(3)))
@@ -169,7 +169,7 @@ def test_a_time_budget_stops_within_an_epoch() -> None:
 
 def test_resume_after_ctrl_c_is_bitwise_identical(tmp_path: Path) -> None:
     class Press(Callback):
-        def step_end(self, run: Run, logs: Any) -> None:
+        def step_end(self, run: TrainState, logs: Any) -> None:
             if run.step == 3:
                 os.kill(os.getpid(), signal.SIGINT)
 
@@ -189,7 +189,7 @@ def test_sigterm_is_propagated_after_the_checkpoint(tmp_path: Path) -> None:
     """A custom handler keeps the signal from terminating the test process."""
 
     class Ask(Callback):
-        def step_end(self, run: Run, logs: Any) -> None:
+        def step_end(self, run: TrainState, logs: Any) -> None:
             if run.step == 3:
                 os.kill(os.getpid(), signal.SIGTERM)
 
@@ -233,7 +233,7 @@ def test_interrupted_job_keeps_checkpoint_and_previous_model(tmp_path: Path) -> 
         {
             "data": {"train": rows, "test": rows, "features": ["features"], "label": "label"},
             "model": {"function": f"{__name__}:pressing"},
-            "training": {"epochs": 5, "master": "threads", "workers": 1},
+            "training": {"epochs": 5, "backend": "threads", "workers": 1},
             "checkpoint": {"folder": str(tmp_path / "checkpoints")},
             "output": {"model": str(tmp_path / "model"), "overwrite": True},
         },
@@ -251,7 +251,7 @@ def test_missing_test_data_fails_before_training(tmp_path: Path) -> None:
     pq.write_table(blobs(40), tmp_path / "rows.parquet")
     data = {"train": str(tmp_path / "rows.parquet"), "test": str(tmp_path / "none")}
     table = {"data": data | {"features": ["features"], "label": "label"}, "model": {"name": "mlp"}}
-    config = from_dict(table | {"training": {"master": "threads"}})
+    config = from_dict(table | {"training": {"backend": "threads"}})
     with pytest.raises(DataError, match=r"none does not exist. Check the data path"):
         job.train(config, None, on_start=lambda task: pytest.fail("training has begun"))
 

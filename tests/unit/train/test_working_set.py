@@ -20,9 +20,9 @@ from sparkdl.nn import Ctx, Dense, Embedding, Flatten, Model, ReLU, Sequential, 
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import SGD, AdaGrad, Adam, Clip, Optimizer
 from sparkdl.strategies import AllReduce, ModelAveraging, ParameterServer, Strategy, TreeAggregate
-from sparkdl.train import Callback, Run, Task
+from sparkdl.train import Callback, FitSpec, TrainState
 from sparkdl.train.sparse import embedding_tables as tables
-from sparkdl.train.sparse.embedding_tables import LargeTables
+from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 from sparkdl.train.sparse.working_set import WorkingSet
 from tests.support.callbacks import Does
 
@@ -119,11 +119,11 @@ class Changes(Callback):
         self.before: Any = None
         self.counts: list[int] = []
 
-    def find(self, task: Task) -> None:
+    def find(self, task: FitSpec) -> None:
         (segment,) = (s for s in task.model.layout.segments if s.name == "x0/shop/E")
         self.table, self.shape = slice(segment.start, segment.stop), segment.shape
 
-    def step_end(self, run: Run, logs: Mapping[str, Any]) -> None:
+    def step_end(self, run: TrainState, logs: Mapping[str, Any]) -> None:
         now = run.params[self.table].reshape(self.shape).copy()
         if self.before is not None:
             self.counts.append(int((now != self.before).any(axis=1).sum()))
@@ -286,7 +286,7 @@ def id_net(size: int, dim: int) -> Sequential:
 
 def test_sparse_partial_results_add_up() -> None:
     model = embedding()
-    known = LargeTables.of(model, rows=100)
+    known = SparseEmbeddings.of(model, rows=100)
     assert known is not None
     samples = [np.array([[3, 5], [5, 9]]), np.array([[9, 2]])]
     sets = [WorkingSet.of(model, known, [x]) for x in samples]
@@ -305,7 +305,7 @@ def test_sparse_partial_results_add_up() -> None:
 
 @pytest.mark.parametrize("wrong", [-1.0, 1000.0, 2.5, np.nan])
 def test_invalid_index_is_reported(wrong: float) -> None:
-    known = LargeTables.of(embedding(), rows=100)
+    known = SparseEmbeddings.of(embedding(), rows=100)
     assert known is not None
     with pytest.raises(ValueError, match=rf"embedding_0/E has rows 0\.\.999; got index {wrong:g}"):
         known.rows([np.array([[1.0, 2.0], [3.0, wrong]])])
@@ -313,13 +313,13 @@ def test_invalid_index_is_reported(wrong: float) -> None:
 
 def test_only_large_tables_are_updated_sparsely(monkeypatch: pytest.MonkeyPatch) -> None:
     model = embedding()
-    assert LargeTables.of(model, rows=125) is not None
-    assert LargeTables.of(model, rows=126) is None  # 252 lookups in 1,000 rows
-    assert LargeTables.of(embedding(size=200), rows=1) is None  # too small
+    assert SparseEmbeddings.of(model, rows=125) is not None
+    assert SparseEmbeddings.of(model, rows=126) is None  # 252 lookups in 1,000 rows
+    assert SparseEmbeddings.of(embedding(size=200), rows=1) is None  # too small
     params = model.init(np.random.default_rng(0))
-    assert LargeTables.of(freeze(model, params, ["embedding_*"])[0], rows=10) is None
+    assert SparseEmbeddings.of(freeze(model, params, ["embedding_*"])[0], rows=10) is None
     monkeypatch.setattr(tables, "SHARE", 1.0)
-    assert LargeTables.of(model, rows=10) is None
+    assert SparseEmbeddings.of(model, rows=10) is None
 
 
 def test_out_of_range_index_error_names_the_table() -> None:
@@ -331,6 +331,6 @@ def test_out_of_range_index_error_names_the_table() -> None:
 def test_every_tabular_network_supports_sparse_updates() -> None:
     shape = Inputs([Input("n"), Input("city", size=5000)])
     for name in ("wide_deep", "deepfm", "dcn_v2", "dlrm"):
-        actual = LargeTables.of(Model(ZOO[name](shape, 2), SoftmaxCrossEntropy(), shape), rows=100)
+        actual = SparseEmbeddings.of(Model(ZOO[name](shape, 2), SoftmaxCrossEntropy(), shape), rows=100)
         assert actual is not None, name
         assert actual.tables[0].size == 5000

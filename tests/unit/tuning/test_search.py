@@ -22,14 +22,14 @@ from sparkdl.errors import ConfigError, Interrupted, ModelFormatError, TrainingE
 from sparkdl.optim import Adam, Cosine
 from sparkdl.samplers import Trial
 from sparkdl.storage.files import LocalFiles
-from sparkdl.storage.records import sealed
+from sparkdl.storage.records import encode_checksummed_json
 from sparkdl.train import BestModel, Training
 from sparkdl.tuning import (
     Evolution,
     GridSearch,
     PopulationBased,
     RandomSearch,
-    Search,
+    SearchResult,
     SuccessiveHalving,
     Uniform,
     run_search,
@@ -46,7 +46,7 @@ ROWS = blobs(160)
 EPOCHS = Training(epochs=4, seed=2)
 
 
-def search_blobs(space: Any = None, net: Any = "mlp", rows: Any = ROWS, **settings: Any) -> Search:
+def search_blobs(space: Any = None, net: Any = "mlp", rows: Any = ROWS, **settings: Any) -> SearchResult:
     given: dict[str, Any] = {"training": EPOCHS, "slots": 2, "sampler": RandomSearch(5)} | settings
     return search(rows, net, SPEC, SPACE if space is None else space, **given)
 
@@ -223,7 +223,7 @@ def test_invalid_search_is_rejected_before_any_trial(space: Any, settings: dict[
 
 
 def test_journal_from_newer_release_is_rejected(tmp_path: Path) -> None:
-    (tmp_path / "search.json").write_bytes(sealed({"format_version": 2, "about": {}, "records": []}))
+    (tmp_path / "search.json").write_bytes(encode_checksummed_json({"format_version": 2, "about": {}, "records": []}))
     with pytest.raises(ModelFormatError, match="version 2"):
         Journal(LocalFiles(), str(tmp_path), {})
 
@@ -231,7 +231,7 @@ def test_journal_from_newer_release_is_rejected(tmp_path: Path) -> None:
 def test_journal_masks_storage_password_and_resumes_after_rotation(tmp_path: Path) -> None:
     old, new = ({"tune.sampler.storage": f"postgresql://me:made-up-{i}@localhost/db"} for i in (1, 2))
     path = tmp_path / "search.json"
-    path.write_bytes(sealed({"format_version": 1, "about": old, "records": []}))
+    path.write_bytes(encode_checksummed_json({"format_version": 1, "about": old, "records": []}))
     Journal(LocalFiles(), str(tmp_path), new).add(TrialRecord(Trial(0, {})))
     assert "made-up" not in path.read_text()
     assert len(Journal(LocalFiles(), str(tmp_path), new).records) == 1
@@ -299,7 +299,7 @@ def test_networks_evolve_from_the_given_one(digits_folder: Path) -> None:
     assert all(layers[-1] == {"kind": "dense", "units": 10} for layers in networks)
     layers = tomllib.loads(result.to_toml())["model"]["layers"]
     assert [layer["kind"] for layer in layers] == [
-        nn.layer.kind_of(type(layer)) for layer in result.model.model.net.layers
+        nn.layer.config_name_of(type(layer)) for layer in result.model.model.net.layers
     ]  # type: ignore[attr-defined]
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sparkdl.data import Handle, spool_local
+from sparkdl.data import Handle, write_local_shards
 from sparkdl.data.shards.shard import Shard
 from sparkdl.tuning.spark_slots import localize_shard
 from tests.support.reference import blobs
@@ -26,7 +26,7 @@ class Part:
 
 
 def test_hosts_without_the_shard_write_it_from_its_parts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with spool_local(blobs(200).to_batches(), SPEC, 1, tmp_path / "there") as shards:
+    with write_local_shards(blobs(200).to_batches(), SPEC, 1, tmp_path / "there") as shards:
         (handle,) = shards.handles
         monkeypatch.setattr("sparkdl.tuning.spark_slots.PART_BYTES", 5000)
         files = [Path(piece.path).read_bytes() for piece in (handle.train, handle.valid)]

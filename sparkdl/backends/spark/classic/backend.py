@@ -14,13 +14,13 @@ from pyspark.sql import SparkSession
 
 from sparkdl.backends.base import Member, Shards, Slots
 from sparkdl.backends.spark.allocation import describe_slots, is_dynamic
-from sparkdl.backends.spark.base import AnySparkBackend
+from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.backends.spark.broadcast import SharedValue, share
 from sparkdl.backends.spark.classic.jobs import Jobs
 from sparkdl.backends.spark.classic.peers import SparkPeers
 from sparkdl.backends.spark.peers import RankTask, fingerprint
 from sparkdl.data import Handle
-from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS, readable
+from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS, summarize_error
 from sparkdl.data.spark.handles import HandleRdd
 from sparkdl.data.spark.materialize import SparkShards
 from sparkdl.data.spark.session import count_slots
@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-class SparkBackend(AnySparkBackend):
+class SparkBackend(BaseSparkBackend):
     """Run jobs over the persisted RDD of a fit's shard handles."""
 
     def __init__(self, spark: SparkSession) -> None:
@@ -52,7 +52,9 @@ class SparkBackend(AnySparkBackend):
     def thread_jobs(self) -> Jobs:
         return Jobs(self._context)
 
-    def sum_of(self, shards: SparkShards, fn: Callable[[Handle], T], plus: Callable[[T, T], T], depth: int) -> T:
+    def run_aggregation_job(
+        self, shards: SparkShards, fn: Callable[[Handle], T], plus: Callable[[T, T], T], depth: int
+    ) -> T:
         assert isinstance(shards.kept, HandleRdd)
         return tree_sum(shards.kept.rdd.map(fn), plus, depth)
 
@@ -77,7 +79,7 @@ class SparkBackend(AnySparkBackend):
         """Return the task slots under the default resource profile."""
         return describe_slots(count_slots(self._context), self._context.getConf().get)
 
-    def slots_meanwhile(self) -> int | None:
+    def poll_slot_count(self) -> int | None:
         return self.slots().tasks
 
     def run_peers(self, shards: Shards, fn: Callable[[Member], None]) -> SparkPeers:
@@ -112,12 +114,12 @@ class SparkBackend(AnySparkBackend):
         """Rebuild lost shards, then return whether an executor holds more shards than it has slots."""
         try:
             if None in (counts := self._locate(rdd)):  # an idle executor was released
-                self.heal(shards, missing=False)
+                self.rebuild_shards(shards, missing=False)
                 counts = self._locate(rdd)
             store = self._context._jsc.sc().statusStore()
             return any(name is None or count > store.executorSummary(name).maxTasks() for name, count in counts.items())
         except SPARK_ERRORS as error:  # these are internal APIs, which a vendor's Spark may change
-            log.warning("cannot locate the data shards, so each worker rewrites its own: %s", readable(error))
+            log.warning("cannot locate the data shards, so each worker rewrites its own: %s", summarize_error(error))
             return True
 
 

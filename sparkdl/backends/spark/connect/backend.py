@@ -21,17 +21,23 @@ from pyspark.sql.types import BooleanType, StructField, StructType
 
 from sparkdl.backends.base import Member, Shards, Slots
 from sparkdl.backends.spark.allocation import describe_slots, is_dynamic
-from sparkdl.backends.spark.base import AnySparkBackend
+from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.backends.spark.connect.jobs import ConnectJobs, ConnectPeers
-from sparkdl.backends.spark.connect.values import VALUES, ConnectValue, decode_values, encode_value, share_by_connect
-from sparkdl.backends.spark.errors import is_missing_shard, own_error
+from sparkdl.backends.spark.connect.values import (
+    VALUES,
+    ConnectValue,
+    broadcast_via_connect,
+    decode_values,
+    encode_value,
+)
+from sparkdl.backends.spark.errors import is_missing_shard, translate_spark_error
 from sparkdl.backends.spark.peers import RankTask, fingerprint
 from sparkdl.comm import TransportOptions
 from sparkdl.comm.transport.addresses import listen, local_address
 from sparkdl.data import Handle
 from sparkdl.data.spark.columns import repartition_by_id
 from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS
-from sparkdl.data.spark.handles import HandleFrame, handles_in
+from sparkdl.data.spark.handles import HandleFrame, decode_handles
 from sparkdl.data.spark.materialize import SparkShards
 from sparkdl.errors import InvalidValueError
 from sparkdl.versions import check_connect
@@ -53,7 +59,7 @@ REACHED = StructType([StructField("reached", BooleanType())])
 UNITS = "bkmgtp"  # each 1024 of the one before
 
 
-class ConnectBackend(AnySparkBackend):
+class ConnectBackend(BaseSparkBackend):
     """Run jobs over the checkpointed DataFrame of a fit's shard handles."""
 
     def __init__(self, spark: SparkSession) -> None:
@@ -68,9 +74,11 @@ class ConnectBackend(AnySparkBackend):
         return parse_size(self._spark.conf.get("spark.driver.maxResultSize", "1g") or "1g") or None
 
     def shared(self, value: T) -> ConnectValue[T]:
-        self._enclosed = [shared for shared in self._enclosed if shared.enclosed]  # a job may refer to all of them
-        room = ENCLOSED_BYTES - sum(shared.enclosed for shared in self._enclosed)
-        reference = share_by_connect(self._spark, value, room)
+        self._enclosed = [
+            shared for shared in self._enclosed if shared.embedded_bytes
+        ]  # a job may refer to all of them
+        room = ENCLOSED_BYTES - sum(shared.embedded_bytes for shared in self._enclosed)
+        reference = broadcast_via_connect(self._spark, value, room)
         self._enclosed.append(reference)
         if self._uploaded_bytes < LEFT_BYTES <= self._uploaded_bytes + reference.left:
             log.warning(
@@ -84,7 +92,9 @@ class ConnectBackend(AnySparkBackend):
     def thread_jobs(self) -> ConnectJobs:
         return ConnectJobs(self._spark)
 
-    def sum_of(self, shards: SparkShards, fn: Callable[[Handle], T], plus: Callable[[T, T], T], depth: int) -> T:
+    def run_aggregation_job(
+        self, shards: SparkShards, fn: Callable[[Handle], T], plus: Callable[[T, T], T], depth: int
+    ) -> T:
         """Run one tree aggregation job, in the same reduction order as a classic session."""
         assert isinstance(shards.kept, HandleFrame)
         count = len(shards.handles)
@@ -130,7 +140,7 @@ class ConnectBackend(AnySparkBackend):
         unreached = "" if all(probes["reached"].to_pylist()) else host
         return describe_slots(max(1, probes.num_rows // cpus), conf.get)._replace(unreached=unreached)
 
-    def slots_meanwhile(self) -> None:
+    def poll_slot_count(self) -> None:
         """Return None, because the probe job would wait for the slots that the ranks hold."""
 
     def run_peers(self, shards: Shards, fn: Callable[[Member], None]) -> ConnectPeers:
@@ -143,8 +153,8 @@ class ConnectBackend(AnySparkBackend):
                 shards.kept.collect()
         except SPARK_ERRORS as e:  # an executor was lost
             if not is_missing_shard(e):
-                raise own_error(e) from e
-            self.heal(shards, missing=True)
+                raise translate_spark_error(e) from e
+            self.rebuild_shards(shards, missing=True)
         barrier = not is_dynamic(self._spark.conf.get)
         task = RankTask(fn, self.driver_host, tuple(map(fingerprint, shards.handles)), barrier)
         writes_shards = self._missed_shard and not barrier
@@ -194,7 +204,7 @@ def _compute_leaves(
     fn: Callable[[Handle], T], fan_in: int, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     """Apply `fn` to each shard, and address the result to the shard's parent node in the tree."""
-    for handle in handles_in(batches):
+    for handle in decode_handles(batches):
         yield from encode_value(handle.part // fan_in, handle.part, fn(handle))
 
 

@@ -23,7 +23,7 @@ from sparkdl.backends.spark.connect.values import VALUES, decode_values, encode_
 from sparkdl.backends.spark.peers import PeerJob, RankTask
 from sparkdl.backends.spark.watchdog import BLOCKED, SCALE_UP_S
 from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS
-from sparkdl.data.spark.handles import handles_in
+from sparkdl.data.spark.handles import decode_handles
 from sparkdl.errors import TrainingError
 from sparkdl.versions import add_note
 
@@ -60,9 +60,9 @@ class ConnectJobs:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
         self._spark.removeTag(self._tag)
-        self.unfollow()
+        self.stop_progress_reports()
 
-    def unfollow(self) -> None:
+    def stop_progress_reports(self) -> None:
         """Stop receiving progress reports. Any thread may call this."""
         self._spark.removeProgressHandler(self._progress)  # type: ignore[arg-type]
 
@@ -149,11 +149,11 @@ class ConnectPeers(PeerJob):
                 self._blocked = True
                 log.warning("cancelling a callback's Spark job %s", BLOCKED)
                 self._callbacks.cancel()
-        self._callbacks.unfollow()
+        self._callbacks.stop_progress_reports()
 
 
 def _run_task(task: RankTask, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    for error in task(handles_in(batches)):
+    for error in task(decode_handles(batches)):
         context = TaskContext.get()
         assert context is not None
         yield from encode_value(0, context.partitionId(), error)

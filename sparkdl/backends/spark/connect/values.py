@@ -16,7 +16,7 @@ from pyspark import cloudpickle
 from pyspark.sql import SparkSession
 from pyspark.sql.types import BinaryType, IntegerType, StructField, StructType
 
-__all__ = ["VALUES", "ConnectValue", "decode_values", "encode_value", "share_by_connect"]
+__all__ = ["VALUES", "ConnectValue", "broadcast_via_connect", "decode_values", "encode_value"]
 
 T = TypeVar("T")
 
@@ -47,7 +47,7 @@ class ConnectValue(Generic[T]):
         self._kept, self._data, self._name, self.left = kept, data, name, left
 
     @property
-    def enclosed(self) -> int:
+    def embedded_bytes(self) -> int:
         """The number of bytes that are embedded in this reference."""
         return len(self._data or b"")
 
@@ -69,7 +69,7 @@ class ConnectValue(Generic[T]):
         self._data = None
 
 
-def share_by_connect(spark: SparkSession, value: T, most: int = SMALL) -> ConnectValue[T]:
+def broadcast_via_connect(spark: SparkSession, value: T, most: int = SMALL) -> ConnectValue[T]:
     """Share a value with tasks, embedded in the closure up to `most` bytes and as an artifact above that."""
     data: bytes = cloudpickle.dumps(value)  # type: ignore[no-untyped-call]
     kept = not isinstance(value, np.ndarray)  # arrays are read once, and may be large

@@ -17,7 +17,7 @@ import pytest
 from pyspark.sql import types as T
 
 from sparkdl.api import TrainedModel, fit
-from sparkdl.api.inference.scoring import Outputs, Scorer
+from sparkdl.api.inference.scoring import OutputColumns, Scorer
 from sparkdl.api.inference.session_zone import restore_session_zone
 from sparkdl.api.inference.spark import VECTOR
 from sparkdl.data import DataSpec
@@ -102,7 +102,7 @@ def create_binary_scorer(labels: list[Any], loss: Loss) -> Scorer:
     )
     params = model.params.copy()
     params[:] = [-1, 1, 0, 0] if loss.target == "classes" else [1, 0]
-    return Scorer(model.model, params, model.data, Outputs(raw="raw"))
+    return Scorer(model.model, params, model.data, OutputColumns(raw="raw"))
 
 
 @pytest.mark.parametrize("loss", [SoftmaxCrossEntropy(), BinaryCrossEntropy()], ids=["two logits", "one"])
@@ -132,7 +132,7 @@ def test_predictions_have_the_type_of_the_labels(labels: list[Any], kind: T.Data
     scorer, batch = create_binary_scorer(labels, SoftmaxCrossEntropy()), pa.record_batch({"x": [1.0]})
     assert scorer.schema["prediction"].dataType == kind
     assert scorer.score(batch).field("prediction").to_pylist() == [predicted]
-    indexed = replace(scorer, outputs=Outputs(probability="", indexed=True))
+    indexed = replace(scorer, outputs=OutputColumns(probability="", indexed=True))
     assert indexed.schema == T.StructType([T.StructField("prediction", T.DoubleType())])
     assert indexed.score(batch).field("prediction").to_pylist() == [1.0]
 
@@ -142,7 +142,7 @@ def test_predictions_have_the_type_of_the_labels(labels: list[Any], kind: T.Data
 )
 def test_thresholds_divide_the_probabilities(thresholds: tuple[float, ...], predicted: float) -> None:
     """x = 0.5: probabilities 0.27 and 0.73."""
-    scorer = replace(create_binary_scorer([0, 1], SoftmaxCrossEntropy()), outputs=Outputs(thresholds=thresholds))
+    scorer = replace(create_binary_scorer([0, 1], SoftmaxCrossEntropy()), outputs=OutputColumns(thresholds=thresholds))
     assert scorer.score(pa.record_batch({"x": [0.5]})).field("prediction").to_pylist() == [predicted]
 
 
@@ -155,7 +155,7 @@ def test_raw_predictions_are_centered_logits(loss: Loss) -> None:
     net = Dense(3) if isinstance(loss, SoftmaxCrossEntropy) else Sequential((Members(2), MemberDense(3)))
     model = fit(table, net, DataSpec(("x",), "y"), loss=loss, training=Training(epochs=1), workers=1)
     (batch,) = table.to_batches()
-    scored = Scorer(model.model, model.params, model.data, Outputs(raw="raw")).score(batch)
+    scored = Scorer(model.model, model.params, model.data, OutputColumns(raw="raw")).score(batch)
     raw, probability = (np.array(scored.field(name).to_pylist()) for name in ("raw", "probability"))
     np.testing.assert_allclose(np.exp(raw) / np.exp(raw).sum(axis=1, keepdims=True), probability, rtol=1e-5)
     np.testing.assert_allclose(raw.sum(axis=1), 0, atol=1e-5)

@@ -16,7 +16,7 @@ from sparkdl import nn, optim
 from sparkdl.api import CheckpointPlan
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.strategies import AllReduce, ModelAveraging
-from sparkdl.train import Callback, EarlyStopping, Run, StopAtValue, Training
+from sparkdl.train import Callback, EarlyStopping, StopAtValue, Training, TrainState
 
 SPEC = sparkdl.DataSpec(features=("x",), label="y", standardize=True)
 
@@ -109,7 +109,7 @@ class Interrupt(Callback):
     def __init__(self, steps: int) -> None:
         self.steps = steps
 
-    def step_end(self, run: Run, logs: Any) -> None:
+    def step_end(self, run: TrainState, logs: Any) -> None:
         if run.step == self.steps:
             run.stop("interrupted")
 
@@ -226,7 +226,7 @@ def test_resume_rejects_different_initial_weights(plan: CheckpointPlan, tmp_path
 
 def test_concurrent_fit_cannot_lock_the_same_folder(plan: CheckpointPlan, caplog: pytest.LogCaptureFixture) -> None:
     class Second(Callback):
-        def epoch_end(self, run: Run, logs: Any) -> None:
+        def epoch_end(self, run: TrainState, logs: Any) -> None:
             with pytest.raises(ConfigError, match=r"^checkpoint\.folder .*checkpoints is in use by process \d+ of "):
                 fit(checkpoints=plan)
 
@@ -274,7 +274,7 @@ def test_resume_past_the_end_of_a_shorter_epoch(strategy: str, tmp_path: Path) -
     """Stop after 5 of 6 updates, then resume on data with only 2 updates per epoch."""
 
     class Stop(Callback):
-        def step_end(self, run: Run, logs: Any) -> None:
+        def step_end(self, run: TrainState, logs: Any) -> None:
             if run.step == 5:
                 run.stop("enough")
 

@@ -12,8 +12,8 @@ from sparkdl.comm.transport.auth import (
     NONCE_BYTES,
     PROOF_BYTES,
     ConnectionId,
+    HandshakeRejected,
     Identity,
-    Refused,
     client_handshake,
     server_handshake,
 )
@@ -79,28 +79,28 @@ class TestHandshake:
         ids=["secret", "attempt", "job", "unknown rank", "own rank"],
     )
     def test_server_rejects_wrong_credentials(self, dialer, reason):
-        with pytest.raises(Refused, match=reason):
+        with pytest.raises(HandshakeRejected, match=reason):
             converse(
                 client_handshake(identity(**{"rank": 2, **dialer}), ConnectionId(1, 0)),
                 server(),
             )
 
     def test_server_rejects_a_client_for_another_rank(self):
-        with pytest.raises(Refused, match="rank 2 tried to reach rank 0; this is rank 1 of 3"):
+        with pytest.raises(HandshakeRejected, match="rank 2 tried to reach rank 0; this is rank 1 of 3"):
             converse(client(0, 0), server())
 
     def test_client_rejects_a_server_without_the_secret(self):
         dialer = client(1, 0)
         next(dialer)
         dialer.send(bytes(NONCE_BYTES))
-        with pytest.raises(Refused, match="does not know the secret"):
+        with pytest.raises(HandshakeRejected, match="does not know the secret"):
             dialer.send(bytes(PROOF_BYTES))
 
     def test_client_rejects_its_reflected_proof(self):
         dialer = client(1, 0)
         next(dialer)
         proof, _ = dialer.send(bytes(NONCE_BYTES))
-        with pytest.raises(Refused, match="does not know the secret"):
+        with pytest.raises(HandshakeRejected, match="does not know the secret"):
             dialer.send(proof)
 
     def test_replayed_frames_are_refused(self):
@@ -108,7 +108,7 @@ class TestHandshake:
         listener = server()
         next(listener)
         listener.send(hello)
-        with pytest.raises(Refused, match="wrong secret"):
+        with pytest.raises(HandshakeRejected, match="wrong secret"):
             listener.send(proof)
 
     @pytest.mark.parametrize("field", ["stream", "source rank"])
@@ -119,13 +119,13 @@ class TestHandshake:
         next(listener)
         nonce, _ = listener.send(bytes(hello))
         proof, _ = dialer.send(nonce)
-        with pytest.raises(Refused, match="wrong secret"):
+        with pytest.raises(HandshakeRejected, match="wrong secret"):
             listener.send(proof)
 
     def test_garbage_is_refused_at_the_first_frame(self):
         listener = server()
         _, wanted = next(listener)
-        with pytest.raises(Refused, match="greeting of version 2; got 474554202f204854"):
+        with pytest.raises(HandshakeRejected, match="greeting of version 2; got 474554202f204854"):
             listener.send(b"GET / HTTP/1.1\r\n".ljust(wanted, b" "))
 
     def test_admission_is_checked_before_and_after_the_proof(self):

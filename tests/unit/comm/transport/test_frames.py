@@ -18,7 +18,7 @@ from sparkdl.comm.transport.frames import (
     ControlReader,
     FrameError,
     Header,
-    operation_text,
+    describe_operation,
 )
 
 INT64 = st.integers(-(2**63), 2**63 - 1)
@@ -52,8 +52,8 @@ class TestHeader:
     def test_descriptions_include_tag_dtype_and_length(self):
         buf = np.zeros(3, np.int16)
         assert str(Header.of(9, 4, buf)) == "message 9 (tag 4, int16 x 3)"
-        assert operation_text("recv", 2, 4, buf) == "recv from rank 2 (tag 4, int16 x 3)"
-        assert operation_text("isend", 2, 4, buf) == "isend to rank 2 (tag 4, int16 x 3)"
+        assert describe_operation("recv", 2, 4, buf) == "recv from rank 2 (tag 4, int16 x 3)"
+        assert describe_operation("isend", 2, 4, buf) == "isend to rank 2 (tag 4, int16 x 3)"
 
 
 class TestControl:

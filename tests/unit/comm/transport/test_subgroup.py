@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from sparkdl.comm import CommError, Metered, Transport, allreduce, broadcast, in_process_group
-from sparkdl.comm.arena_allreduce import arenas, zeros
+from sparkdl.comm.arena_allreduce import group_ranks_by_arena, zeros
 from sparkdl.comm.transport.subgroup import Subgroup
 from tests.support.ranks import group, run
 
@@ -65,7 +65,7 @@ def test_groups_on_one_host_reduce_in_shared_memory() -> None:
 
     def work(t: Transport) -> tuple[list[bytes], int, list[bytes]]:
         own = Metered(Subgroup(t, next(ranks for ranks in groups if t.rank in ranks)))
-        layout = arenas(own)
+        layout = group_ranks_by_arena(own)
         assert layout.members == (tuple(range(own.size)),)
         before = own.sent_bytes
         first = sums(own)

@@ -12,9 +12,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from sparkdl.api.sources import read_rows, spooled
-from sparkdl.data import Categories, Category, DataSpec, Number, Time, packed_rows, resolve
-from sparkdl.data.tabular.vocabulary import codes_of
+from sparkdl.api.sources import materialize_shards, read_rows
+from sparkdl.data import Categories, Category, DataSpec, Number, Time, pack_features, resolve
+from sparkdl.data.tabular.vocabulary import hash_categories
 from sparkdl.errors import ConfigError, DataError
 
 NOON = pa.array([datetime(2024, 7, 1, 16, tzinfo=timezone.utc), None], pa.timestamp("us", "America/New_York"))
@@ -54,13 +54,15 @@ CASES = {
 
 def fit_info(values, kind):
     spec = DataSpec("c", "y", columns={} if kind is None else {"c": kind})
-    with spooled(pa.table({"c": values, "y": [0, 1]}), spec, workers=1) as (_, shards):
+    with materialize_shards(pa.table({"c": values, "y": [0, 1]}), spec, workers=1) as (_, shards):
         return shards.info
 
 
 def encode(info, values):
     (batch,) = read_rows(values if isinstance(values, pd.DataFrame) else pa.table({"c": values}), info)
-    return info.preprocess(packed_rows(batch, info.checked(resolve(info.scoring_spec, batch.schema)))[0]).tolist()
+    return info.preprocess(
+        pack_features(batch, info.match_columns(resolve(info.scoring_spec, batch.schema)))[0]
+    ).tolist()
 
 
 @pytest.mark.parametrize("name", CASES)
@@ -72,7 +74,7 @@ def test_equal_values_encode_equally_in_scoring_and_evaluation(name):
     for values in others:
         assert encode(info, values) == expected, values
         table = pa.table({"c": values, "y": [0, 1]})
-        with spooled(table, info.evaluation_spec, preprocess=info.preprocess, workers=1) as (_, shards):
+        with materialize_shards(table, info.evaluation_spec, preprocess=info.preprocess, workers=1) as (_, shards):
             assert shards.info.checksum == info.checksum
     for missing in (np.nan, None, pd.NA):
         assert encode(info, pd.DataFrame({"c": [missing]})) == expected[1:]
@@ -100,7 +102,7 @@ def test_values_without_an_exact_equivalent_are_rejected(kind, original, values,
 
 def test_long_text_has_the_same_hash_alone_and_in_a_large_batch():
     texts = ["é" * size + "x" * (size % 2) for size in (0, 4, 5, 100, 333)]
-    assert [codes_of(pa.array([text]))[0] for text in texts] == list(codes_of(pa.array(texts * 100))[:5])
+    assert [hash_categories(pa.array([text]))[0] for text in texts] == list(hash_categories(pa.array(texts * 100))[:5])
 
 
 def test_data_spec_accepts_common_python_forms():

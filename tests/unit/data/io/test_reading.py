@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from sparkdl.data import DataSpec, read_path, spool_local
+from sparkdl.data import DataSpec, read_path, write_local_shards
 from sparkdl.errors import ConfigError, DataError
 
 
@@ -105,11 +105,11 @@ def test_partition_label_in_data_text_stays_a_string(tmp_path):
         (tmp_path / "lake" / f"part={value}").mkdir(parents=True)
         write(tmp_path / "lake" / f"part={value}", {"x": [0.5]})
     spec = DataSpec(("x",), "part", text=("part",))
-    with spool_local(read_path(tmp_path / "lake", spec.read_columns, spec.text), spec, 1, tmp_path) as shards:
+    with write_local_shards(read_path(tmp_path / "lake", spec.read_columns, spec.text), spec, 1, tmp_path) as shards:
         assert shards.info.labels.classes == ("04", "4")
         assert shards.info.evaluation_spec.text == ("part",)
     with pytest.raises(DataError, match=r"column 'part' has type int32, but data\.text requires strings"):
-        spool_local(read_path(tmp_path / "lake"), spec, 1, tmp_path)
+        write_local_shards(read_path(tmp_path / "lake"), spec, 1, tmp_path)
     with pytest.raises(ConfigError, match=r"data\.text names 'prat', which is not a feature"):
         DataSpec(("x",), "part", text=("prat",))
 

@@ -11,9 +11,9 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl.data import DataSpec, ShardReader, spool_local
-from sparkdl.data.shards.duplicates import Occurrences
-from sparkdl.data.shards.hashing import in_validation
+from sparkdl.data import DataSpec, ShardReader, write_local_shards
+from sparkdl.data.shards.duplicates import OccurrenceCounter
+from sparkdl.data.shards.hashing import validation_mask
 from sparkdl.data.tabular.column_types import Number
 from sparkdl.data.tabular.vocabulary import FIRST
 
@@ -34,7 +34,7 @@ SPEC = DataSpec(("word", "size"), "label", valid_fraction=0.15)
 def split(table: pa.Table, spec: DataSpec, folder: Path, shards: int = 1) -> tuple[list[Counter[Any]], Any]:
     """Return the training and validation count of each row, and the fitted data description."""
     actual = []
-    with spool_local(table.to_batches(300), spec, shards, folder) as spool:
+    with write_local_shards(table.to_batches(300), spec, shards, folder) as spool:
         for name in ("train_chunks", "valid_chunks"):
             rows: Counter[Any] = Counter()
             for handle in spool.handles:
@@ -98,7 +98,7 @@ def test_statistics_cover_only_training_rows(label: str, tmp_path: Path) -> None
 
 
 def test_duplicates_are_numbered_consecutively() -> None:
-    rng, seen, counted = np.random.default_rng(0), Occurrences(), Counter[int]()
+    rng, seen, counted = np.random.default_rng(0), OccurrenceCounter(), Counter[int]()
     for size in (0, 1, 500, 3, 4000, 20, 20, 0, 900):
         h = rng.integers(0, 300, size).astype(np.uint64) << np.uint64(50)
         expected = []
@@ -111,8 +111,8 @@ def test_duplicates_are_numbered_consecutively() -> None:
 @pytest.mark.parametrize("fraction", [0.01, 0.15, 0.5, 0.9])
 def test_valid_fraction_of_duplicates_is_held_out(fraction: float) -> None:
     h = np.random.default_rng(2).integers(0, 2**63, 500).astype(np.uint64)
-    held = np.array([in_validation(h, fraction, np.full(500, i)) for i in range(100)])
-    assert (held[0] == in_validation(h, fraction)).all()
+    held = np.array([validation_mask(h, fraction, np.full(500, i)) for i in range(100)])
+    assert (held[0] == validation_mask(h, fraction)).all()
     for rows in (1, 7, 100):
         actual = held[:rows].sum(axis=0)
         assert (np.abs(actual - rows * fraction) < 1).all()

@@ -14,7 +14,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 import pytest
 
-from sparkdl.data import DataInfo, DataSpec, LabelMap, Plan, ShardReader, read_path, spool_local, synthetic
+from sparkdl.data import BatchPlan, DataInfo, DataSpec, LabelMap, ShardReader, read_path, synthetic, write_local_shards
 from sparkdl.data.shards import reader as reader_module
 from sparkdl.errors import ConfigError, DataError
 
@@ -41,7 +41,9 @@ def rows_of(shards, split="train"):
 
 
 def spool(data, spec=SPEC, parts=2, folder=None, **options):
-    return spool_local(data.to_batches(100) if isinstance(data, pa.Table) else data, spec, parts, folder, **options)
+    return write_local_shards(
+        data.to_batches(100) if isinstance(data, pa.Table) else data, spec, parts, folder, **options
+    )
 
 
 @pytest.mark.parametrize("parts", [1, 2, 3, 5])
@@ -55,7 +57,7 @@ def test_ids_and_batches_do_not_depend_on_the_number_of_shards(tmp_path, parts):
         assert one.info.train_rows + one.info.valid_rows == 600
         assert abs(one.info.valid_rows / 600 - 0.2) < 0.1
         x = rows_of(one)[0]
-        plan = Plan(many.info.train_rows, 64, 5)
+        plan = BatchPlan(many.info.train_rows, 64, 5)
         whole = plan.batches(0, plan.rows, 2)
         readers = [ShardReader(h, many.info) for h in many.handles]
         for step in range(plan.steps):

@@ -18,12 +18,20 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sparkdl.data import DataSpec, Placement, packed_rows, resolve
-from sparkdl.data.shards.hashing import combine, hash_column, hash_rows, in_validation, keyed, mix64, owner
+from sparkdl.data import DataSpec, Placement, pack_features, resolve
+from sparkdl.data.shards.hashing import (
+    assign_shards,
+    combine,
+    hash_column,
+    hash_rows,
+    mix64,
+    prefix_with_key,
+    validation_mask,
+)
 from sparkdl.data.shards.pack import pack_batches
 from sparkdl.data.shards.records import record
 from sparkdl.data.shards.wire import from_wire, to_wire
-from sparkdl.data.stats.dataset import Stats, complaint
+from sparkdl.data.stats.dataset import Stats, format_row_errors
 from sparkdl.data.stats.moments import Moments
 from sparkdl.errors import DataError
 from tests.support.arrow_vectors import VECTOR, dense, sparse
@@ -162,7 +170,7 @@ def test_mixed_columns_keep_their_dtypes():
     x, _, h = arrays(blocks)
     np.testing.assert_array_equal(x, np.stack([table.column(c).cast(pa.float64()) for c in "ifbj"], axis=1))
     assert len(set(h)) == 3
-    scored, _ = packed_rows(table, resolve(spec.for_scoring(), table.schema))
+    scored, _ = pack_features(table, resolve(spec.for_scoring(), table.schema))
     np.testing.assert_array_equal(scored, x)
     gaps = table.set_column(0, "i", pa.array([5, None, 7], pa.int32()))
     kept, _, _ = arrays(pack(gaps, replace(spec, handle_invalid="keep"))[0])
@@ -243,7 +251,7 @@ def test_wrong_image_size_suggests_resizing(spec, remedy):
     packing = resolve(replace(IMAGES, **spec), batch([b""]).schema)
     good = np.zeros((4, 5, 3), np.uint8)
     _, stats = pack(batch([png(good), png(good[:2])]), packing.spec)
-    text = complaint(stats, packing)
+    text = format_row_errors(stats, packing)
     assert re.search(remedy, text)
 
 
@@ -352,7 +360,7 @@ def test_minority_length_is_reported_even_in_the_first_row(name):
         data = batch(rows, kind)
         _, stats = pack(data.slice(0, 100), SPEC)
         stats.merge(pack(data.slice(100), SPEC, place=1)[1])
-        text = complaint(Stats.from_json(stats.to_json()), resolve(SPEC, data.schema))
+        text = format_row_errors(Stats.from_json(stats.to_json()), resolve(SPEC, data.schema))
         place = f"partition {odd // 100}, row {odd % 100}"
         assert re.search(rf"^column 'x': 199 samples have \d elements?, but 1 has \d \(first: {place}\)\. ", text)
         assert "data.shape" in text
@@ -363,7 +371,7 @@ def test_nulls_of_unknown_length_cannot_be_kept():
     data = batch([None, [1.0, math.nan], None], pa.list_(pa.float64()))
     blocks, stats = pack(data, spec)
     assert len(arrays(blocks)[0]) == 1
-    text = complaint(stats, resolve(spec, data.schema))
+    text = format_row_errors(stats, resolve(spec, data.schema))
     assert re.search("column 'x': null in 2.* Set data.shape, so that a null sample", text)
 
 
@@ -431,7 +439,7 @@ def test_handle_invalid_decides_which_problems_raise(policy, shape, values, comp
     spec = replace(SPEC, handle_invalid=policy, shape=shape)
     data = batch(values, pa.list_(pa.float64()))
     _, stats = pack(data, spec)
-    text = complaint(stats, resolve(spec, data.schema))
+    text = format_row_errors(stats, resolve(spec, data.schema))
     assert (text is not None) is complains
     if complains and policy != "keep":
         assert "column 'x': " in text
@@ -439,14 +447,14 @@ def test_handle_invalid_decides_which_problems_raise(policy, shape, values, comp
     scoring = resolve(spec.for_scoring(), data.schema)
     if complains:
         with pytest.raises(DataError, match="column 'x'"):
-            packed_rows(data, scoring)
+            pack_features(data, scoring)
     else:
-        packed_rows(data, scoring)
+        pack_features(data, scoring)
 
 
 def test_error_blames_the_column_if_all_rows_are_invalid():
     data = batch([[], []], pa.list_(pa.float64()))
-    text = complaint(pack(data)[1], resolve(SPEC, data.schema))
+    text = format_row_errors(pack(data)[1], resolve(SPEC, data.schema))
     assert text == (
         "2 of 2 rows cannot be used (column 'x': empty in 2). "
         "First example: partition 0, row 0, column 'x': no elements. "
@@ -467,7 +475,7 @@ def test_large_values_are_valid_if_scaled_into_range():
 def test_error_has_counts_and_the_first_example():
     data = [batch([[1.0, 2.0], [1.0, math.nan]]), batch([None, [math.nan, 1.0]], pa.list_(pa.float64()))]
     _, stats = pack(data, place=2)
-    text = complaint(stats, resolve(SPEC, data[0].schema))
+    text = format_row_errors(stats, resolve(SPEC, data[0].schema))
     assert text == (
         "3 of 4 rows cannot be used (column 'x': NaN in 2; column 'x': null in 1). First example: partition 2, row 1, "
         "column 'x': [1.0, nan]. Fix the data, or drop such rows with data.handle_invalid = \"skip\"."
@@ -478,7 +486,7 @@ def test_scoring_reads_features_only():
     data = batch([[1.0, 2.0], None, [3.0, 4.0]])
     spec = replace(SPEC, handle_invalid="skip", shape=(2, 1)).for_scoring()
     assert spec.read_columns == ("x",)
-    x, usable = packed_rows(data.select(["x"]), resolve(spec, data.schema))
+    x, usable = pack_features(data.select(["x"]), resolve(spec, data.schema))
     assert x.tolist() == [[[1.0], [2.0]], [[3.0], [4.0]]]
     assert usable.tolist() == [True, False, True]
 
@@ -563,22 +571,22 @@ def test_column_hashes_depend_on_values_only():
 @pytest.mark.parametrize("parts", [1, 2, 3, 7, 1000])
 def test_shards_own_consecutive_ranges(parts):
     h = np.sort(np.random.default_rng(0).integers(0, 2**64, 20_000, np.uint64, endpoint=False))
-    part = owner(h, parts)
+    part = assign_shards(h, parts)
     assert (np.diff(part) >= 0).all()
     assert part.tolist() == [(int(v) >> 32) * parts >> 32 for v in h]
-    assert owner(np.array([0, 2**64 - 1], np.uint64), parts).tolist() == [0, parts - 1]
+    assert assign_shards(np.array([0, 2**64 - 1], np.uint64), parts).tolist() == [0, parts - 1]
     assert np.bincount(part, minlength=parts).max() < 20_000 / parts + 6 * math.sqrt(20_000 / parts) + 1
 
 
 def test_the_split_is_stable_and_independent_of_the_shard():
     h = np.random.default_rng(1).integers(0, 2**64, 100_000, np.uint64, endpoint=False)
-    held_out = in_validation(h, 0.2)
+    held_out = validation_mask(h, 0.2)
     assert abs(held_out.mean() - 0.2) < 0.005
-    by_shard = [held_out[owner(h, 4) == r].mean() for r in range(4)]
+    by_shard = [held_out[assign_shards(h, 4) == r].mean() for r in range(4)]
     assert max(by_shard) - min(by_shard) < 0.02
-    assert (in_validation(h[::-1], 0.2)[::-1] == held_out).all()
-    assert not (held_out & ~in_validation(h, 0.3)).any()  # a larger fraction only adds rows
-    assert not in_validation(h, 0.0).any()
+    assert (validation_mask(h[::-1], 0.2)[::-1] == held_out).all()
+    assert not (held_out & ~validation_mask(h, 0.3)).any()  # a larger fraction only adds rows
+    assert not validation_mask(h, 0.0).any()
 
 
 def test_rows_of_one_key_stay_together_and_in_a_fixed_order():
@@ -596,7 +604,7 @@ def test_rows_of_one_key_stay_together_and_in_a_fixed_order():
     h = np.concatenate([b.rows.column("h").to_numpy() for b in blocks])
     assert len(np.unique(h)) == 2000  # the content orders the rows of a key
     key, content = np.uint64([2**63 + 5]), np.uint64([7])
-    assert keyed(key, content).tolist() == [2**63 + 7]
+    assert prefix_with_key(key, content).tolist() == [2**63 + 7]
 
 
 @pytest.mark.parametrize("idle", [0, 2])
@@ -609,8 +617,8 @@ def test_blocks_go_to_their_reader(parts, idle):
     assert len({(b.part, b.valid) for b in blocks}) == 2 * parts == len(blocks)
     for b in blocks:
         h = b.rows.column("h").to_numpy()
-        assert (owner(h, parts) == b.part - idle).all()
-        assert (in_validation(h, 0.25) == b.valid).all()
+        assert (assign_shards(h, parts) == b.part - idle).all()
+        assert (validation_mask(h, 0.25) == b.valid).all()
     packed = np.concatenate([arrays([b])[0] for b in blocks])
     assert sorted(map(tuple, packed.tolist())) == sorted(map(tuple, rows.tolist()))
 

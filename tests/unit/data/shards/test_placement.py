@@ -6,13 +6,13 @@ import numpy as np
 import pytest
 
 from sparkdl.data import Placement
-from sparkdl.data.shards.hashing import owner
+from sparkdl.data.shards.hashing import assign_shards
 
 HASHES = np.random.default_rng(0).integers(0, 2**64, 1000, np.uint64)
 
 
 def test_idle_ranks_do_not_change_partitions() -> None:
-    parts = owner(HASHES, 3)
+    parts = assign_shards(HASHES, 3)
     for placement in (Placement.of(3), Placement.of(5, idle=2), Placement((2, None, 0, 1))):
         assert (np.array(placement.parts, float)[placement.ranks_of(HASHES)] == parts).all()
 

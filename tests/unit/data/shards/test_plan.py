@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sparkdl.data import Plan
+from sparkdl.data import BatchPlan
 from sparkdl.errors import ConfigError, DataError
 
 
@@ -33,7 +33,7 @@ def collect_batches(plan, cuts, epoch):
 @pytest.mark.parametrize("parts", [1, 2, 3, 5, 8])
 @pytest.mark.parametrize(("rows", "batch"), [(1, 1), (7, 3), (100, 100), (1000, 32), (1001, 300), (50, 64)])
 def test_each_row_once_and_the_same_batches_for_any_number_of_workers(rows, batch, parts):
-    plan = Plan(rows, batch, seed=3)
+    plan = BatchPlan(rows, batch, seed=3)
     whole = plan.batches(0, rows, 1)
     assert [len(b) for b in whole] == [batch] * (rows // batch) + ([rows % batch] if rows % batch else [])
     assert sorted(np.concatenate(whole).tolist()) == list(range(rows))
@@ -43,7 +43,7 @@ def test_each_row_once_and_the_same_batches_for_any_number_of_workers(rows, batc
 
 
 def test_an_empty_shard_takes_part_with_empty_batches():
-    batches = Plan(10, 4, 0).batches(5, 5, 0)
+    batches = BatchPlan(10, 4, 0).batches(5, 5, 0)
     assert [b.tolist() for b in batches] == [[], [], []]
     assert all(b.dtype == np.int64 for b in batches)
 
@@ -51,7 +51,7 @@ def test_an_empty_shard_takes_part_with_empty_batches():
 @given(st.integers(1, 3000), st.integers(1, 400), st.integers(0, 5), st.floats(0, 1), st.integers(0))
 @settings(max_examples=60, deadline=None)
 def test_two_shards_together_cover_each_batch(rows, batch, epoch, cut, seed):
-    plan, at = Plan(rows, batch, seed), int(cut * rows)
+    plan, at = BatchPlan(rows, batch, seed), int(cut * rows)
     split = collect_batches(plan, [0, at, rows], epoch)
     assert {len(b) for b in split[:-1]} <= {batch}
     assert sorted(np.concatenate(split).tolist()) == list(range(rows))
@@ -62,16 +62,16 @@ def test_two_shards_together_cover_each_batch(rows, batch, epoch, cut, seed):
 def test_each_worker_has_its_share_of_each_batch(rows, batch, parts):
     cuts = np.arange(parts + 1) * rows // parts
     for a, b in pairwise(cuts):
-        sizes = np.array([len(i) for i in Plan(rows, batch, 1).batches(a, b, 0)[:-1]])
+        sizes = np.array([len(i) for i in BatchPlan(rows, batch, 1).batches(a, b, 0)[:-1]])
         # Two strata at the edges may fall either way in each of at most two rounds that a batch touches.
         assert np.abs(sizes - batch * (b - a) / rows).max() <= 4
         assert np.abs(sizes - batch * (b - a) / rows).mean() <= 2
 
 
 def test_shuffling_is_determined_by_epoch_and_seed():
-    plan = Plan(1000, 50, 0)
-    first, again, later = plan.batches(0, 1000, 0), Plan(1000, 50, 0).batches(0, 1000, 0), plan.batches(0, 1000, 1)
-    other = Plan(1000, 50, 1).batches(0, 1000, 0)
+    plan = BatchPlan(1000, 50, 0)
+    first, again, later = plan.batches(0, 1000, 0), BatchPlan(1000, 50, 0).batches(0, 1000, 0), plan.batches(0, 1000, 1)
+    other = BatchPlan(1000, 50, 1).batches(0, 1000, 0)
     assert all((a == b).all() for a, b in zip(first, again, strict=True))
     for shuffled in (later, other):
         # A random batch of 50 in 1000 shares 2.5 rows with another on average.
@@ -80,7 +80,7 @@ def test_shuffling_is_determined_by_epoch_and_seed():
 
 def test_adjacent_rows_are_shuffled_apart():
     """Any two rows share a batch in about batch / rows of the epochs, also those of one stratum's edge."""
-    plan = Plan(64, 8, 0)
+    plan = BatchPlan(64, 8, 0)
     together = np.zeros((64, 64))
     for epoch in range(400):
         for batch in plan.batches(0, 64, epoch):
@@ -93,7 +93,7 @@ def test_adjacent_rows_are_shuffled_apart():
 
 
 def test_steps_per_epoch_ends_an_epoch_early():
-    full, short = Plan(100, 10, 2), Plan(100, 10, 2, 4)
+    full, short = BatchPlan(100, 10, 2), BatchPlan(100, 10, 2, 4)
     assert (full.steps, short.steps) == (10, 4)
     for a, b in zip(full.batches(0, 100, 3), short.batches(0, 100, 3), strict=False):
         assert (a == b).all()
@@ -101,12 +101,12 @@ def test_steps_per_epoch_ends_an_epoch_early():
 
 
 def test_a_plan_needs_memory_for_its_own_rows_only():
-    batches = Plan(10**7, 1024, 0).batches(5 * 10**6, 5 * 10**6 + 1000, 0)
+    batches = BatchPlan(10**7, 1024, 0).batches(5 * 10**6, 5 * 10**6 + 1000, 0)
     assert sorted(np.concatenate([b for b in batches if len(b)]).tolist()) == list(range(1000))
 
 
 def test_plans_pickle_and_compare():
-    assert pickle.loads(pickle.dumps(Plan(10, 2, 3))) == Plan(10, 2, 3) != Plan(10, 2, 4)
+    assert pickle.loads(pickle.dumps(BatchPlan(10, 2, 3))) == BatchPlan(10, 2, 3) != BatchPlan(10, 2, 4)
 
 
 @pytest.mark.parametrize(
@@ -120,4 +120,4 @@ def test_plans_pickle_and_compare():
 )
 def test_impossible_plans_are_rejected(arguments, error, words):
     with pytest.raises(error, match=words):
-        Plan(*arguments)
+        BatchPlan(*arguments)

@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl.data import DataSpec, Handle, Piece, Placement, Shard, ShardMissing, resolve
+from sparkdl.data import DataSpec, Handle, Placement, Shard, ShardFile, ShardMissing, resolve
 from sparkdl.data.shards import shard as shard_module
 from sparkdl.data.shards.pack import PackedRows, pack_batches
 from sparkdl.data.shards.writer import PartWriter, ShardWriter
@@ -143,7 +143,7 @@ def test_closing_releases_the_map(made):
 
 def test_empty_shard_creates_no_file(tmp_path):
     piece = ShardWriter(str(tmp_path / "none.arrow")).close()
-    assert piece == Piece("", 0, 0, 0)
+    assert piece == ShardFile("", 0, 0, 0)
     assert list(tmp_path.iterdir()) == []
     with Shard.open(piece) as shard:
         assert shard.rows == 0

@@ -11,8 +11,8 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl.data import Category, DataInfo, DataSpec, Number, packed_rows, resolve
-from sparkdl.data.shards.local import spool_local
+from sparkdl.data import Category, DataInfo, DataSpec, Number, pack_features, resolve
+from sparkdl.data.shards.local import write_local_shards
 from sparkdl.errors import DataError
 from tests.support.arrow_vectors import VECTOR, dense, sparse
 
@@ -25,7 +25,7 @@ ENTRIES = replace(PLAIN, entries={"x": ("age", "job")})
 
 
 def fit_info(table: pa.Table, spec: DataSpec, folder: Path) -> DataInfo:
-    with spool_local(table.to_batches(), spec, 2, str(folder)) as shards:
+    with write_local_shards(table.to_batches(), spec, 2, str(folder)) as shards:
         return DataInfo.from_json(json.loads(json.dumps(shards.info.to_json())))  # as after saving and loading
 
 
@@ -46,7 +46,7 @@ def test_vector_elements_encode_like_columns(column: pa.Array, tmp_path: Path) -
     assert info.checksum == expected.checksum
     assert info.scoring_spec.read_columns == ("x",)
     actual = [
-        packed_rows(data.to_batches()[0], known.checked(resolve(known.scoring_spec, data.schema)))[0]
+        pack_features(data.to_batches()[0], known.match_columns(resolve(known.scoring_spec, data.schema)))[0]
         for data, known in ((table, info), (plain, expected))
     ]
     assert actual[0].tobytes() == actual[1].tobytes()

@@ -24,15 +24,15 @@ from sparkdl.data import (
     Placement,
     Sequence,
     Time,
-    packed_rows,
+    pack_features,
     resolve,
 )
-from sparkdl.data.shards.local import spool_local
+from sparkdl.data.shards.local import write_local_shards
 from sparkdl.data.shards.pack import pack_batches
 from sparkdl.data.stats.dataset import Stats
-from sparkdl.data.stats.quantiles import knots_of
+from sparkdl.data.stats.quantiles import compute_bin_edges
 from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.vocabulary import Counts, Vocabulary, codes_of
+from sparkdl.data.tabular.vocabulary import Counts, Vocabulary, hash_categories
 from sparkdl.errors import DataError
 
 RNG = np.random.default_rng(5)
@@ -44,15 +44,15 @@ def fit_info(tmp_path: Any, column: Any, kind: Any = None, **options: Any) -> Da
     labels = [i % 2 for i in range(len(column))]
     table = pa.table({"c": column, "y": labels, **extra})
     spec = DataSpec(("c",), "y", columns={} if kind is None else {"c": kind}, **options)
-    with spool_local(table.to_batches(), spec, 2, tmp_path) as shards:
+    with write_local_shards(table.to_batches(), spec, 2, tmp_path) as shards:
         return DataInfo.from_json(json.loads(json.dumps(shards.info.to_json())))  # as after saving and loading
 
 
 def encode(info: DataInfo, column: Any) -> Any:
     """Encode new values as network inputs, one row each."""
     table = pa.table({"c": column}).combine_chunks()
-    packing = info.checked(resolve(info.scoring_spec, table.schema))
-    x, usable = packed_rows(table.to_batches()[0], packing)
+    packing = info.match_columns(resolve(info.scoring_spec, table.schema))
+    x, usable = pack_features(table.to_batches()[0], packing)
     assert usable.all()
     return info.preprocess(x)
 
@@ -95,12 +95,12 @@ def test_binning_encodes_position_and_value(tmp_path: Any) -> None:
 
 def test_edges_of_bins_are_quantiles() -> None:
     x = RNG.standard_normal(50_000)
-    knots = knots_of(x, 16)
+    knots = compute_bin_edges(x, 16)
     np.testing.assert_allclose(knots, np.quantile(x, np.linspace(0, 1, 17)), atol=2e-3)
     often = np.concatenate([np.zeros(90_000), x])  # a value that most rows have takes one bin, not nine in ten
-    assert (knots_of(often, 16) != 0).sum() >= 14
-    assert knots_of(np.array([]), 4).tolist() == [0, 1]
-    assert knots_of(np.array([3.0, 3.0]), 4).tolist() == [3, 4]
+    assert (compute_bin_edges(often, 16) != 0).sum() >= 14
+    assert compute_bin_edges(np.array([]), 4).tolist() == [0, 1]
+    assert compute_bin_edges(np.array([3.0, 3.0]), 4).tolist() == [3, 4]
 
 
 def test_categories_are_indexed_by_frequency(tmp_path: Any) -> None:
@@ -228,13 +228,13 @@ def test_dates_are_rejected_if_the_model_uses_the_hour(tmp_path: Path) -> None:
         {"t": times.astype("datetime64[us]"), "n": times.astype(np.int64) % 5, "y": np.arange(96) % 24 // 12}
     )
     dates = table.set_column(0, "t", table["t"].cast(pa.date32()))
-    with spool_local(table.to_batches(), DataSpec(("t", "n"), "y"), 1, tmp_path) as shards:
+    with write_local_shards(table.to_batches(), DataSpec(("t", "n"), "y"), 1, tmp_path) as shards:
         info = shards.info
     with pytest.raises(DataError, match="column 't' holds dates, but the model was trained on timestamps, whose hour"):
-        info.checked(resolve(info.scoring_spec, dates.schema))
+        info.match_columns(resolve(info.scoring_spec, dates.schema))
     days = DataSpec(("t", "n"), "y", columns={"t": Time(("weekday",))})
-    with spool_local(table.to_batches(), days, 1, tmp_path) as shards:
-        shards.info.checked(resolve(shards.info.scoring_spec, dates.schema))
+    with write_local_shards(table.to_batches(), days, 1, tmp_path) as shards:
+        shards.info.match_columns(resolve(shards.info.scoring_spec, dates.schema))
 
 
 def test_a_vocabulary_stays_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -266,10 +266,10 @@ def test_growing_a_vocabulary_keeps_existing_indices() -> None:
 
 def test_distinct_strings_have_distinct_codes() -> None:
     texts = ["", "\0", "\0\0", "a", "a\0", "ab", "x" * 64, "x" * 65, "x" * 64 + "y", "x" * 200, "é", "日本"]
-    codes = codes_of(pa.array(texts))
+    codes = hash_categories(pa.array(texts))
     assert len({*codes.tolist()}) == len(texts)
-    assert codes_of(pa.array([*texts, "more"]).slice(3, 4)).tolist() == codes[3:7].tolist()
-    assert [int(codes_of(pa.array([text]))[0]) for text in texts] == codes.tolist()  # independent of the batch
+    assert hash_categories(pa.array([*texts, "more"]).slice(3, 4)).tolist() == codes[3:7].tolist()
+    assert [int(hash_categories(pa.array([text]))[0]) for text in texts] == codes.tolist()  # independent of the batch
 
 
 def test_scoring_accepts_compatible_column_types(tmp_path: Any) -> None:
@@ -341,17 +341,17 @@ def test_validation_columns_use_the_training_kinds(tmp_path: Any) -> None:
     train = pa.table({"n": [1, 2, 3, 4], "c": ["a", "b", "a", "b"], "y": [0, 1, 0, 1]})
     valid = pa.table({"n": ["3", "4"], "c": ["b", "x"], "y": [0, 1]})
     spec = DataSpec(("n", "c"), "y")
-    with spool_local(train.to_batches(), spec, 1, tmp_path, valid=valid.to_batches()) as shards:
+    with write_local_shards(train.to_batches(), spec, 1, tmp_path, valid=valid.to_batches()) as shards:
         assert shards.info.valid_rows == 2
     other = valid.set_column(1, "c", pa.array([1, 2]))
     with pytest.raises(DataError, match="'c' holds whole numbers, but the training data has strings"):
-        spool_local(train.to_batches(), spec, 1, tmp_path, valid=other.to_batches())
+        write_local_shards(train.to_batches(), spec, 1, tmp_path, valid=other.to_batches())
 
 
 def test_plain_numbers_stay_plain_arrays(tmp_path: Any) -> None:
     table = pa.table({"a": [1, 2], "b": [0.5, 1.5], "y": [0, 1]})
     spec = DataSpec(("a", "b"), "y")
-    with spool_local(table.to_batches(), spec, 1, tmp_path) as shards:
+    with write_local_shards(table.to_batches(), spec, 1, tmp_path) as shards:
         assert (shards.info.shape, type(shards.info.shape)) == ((2,), tuple)
-    with spool_local(table.to_batches(), replace(spec, numbers=Number()), 1, tmp_path) as shards:
+    with write_local_shards(table.to_batches(), replace(spec, numbers=Number()), 1, tmp_path) as shards:
         assert [part.name for part in shards.info.shape.parts] == ["a", "b"]  # type: ignore[attr-defined]

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from sparkdl.lake.registry.store import Promotion
-from sparkdl.lake.report.charts import Mark, draw_bar_chart, draw_line_chart
+from sparkdl.lake.report.charts import ChartPoint, draw_bar_chart, draw_line_chart
 from sparkdl.lake.report.page import render_page
 
 VOID = {"meta", "polyline", "line", "br"}
@@ -87,7 +87,7 @@ def test_page_is_self_contained_and_escapes_user_text() -> None:
 
 @pytest.mark.parametrize("values", [[0.5], [0.0], [0.711, 0.712], [-3.0, 1e6], [5e-7, 4e-7]])
 def test_points_lie_within_the_axis_range(values: list[float]) -> None:
-    chart = draw_line_chart(["a", "b"], [[Mark(i, value, "new", "") for i, value in enumerate(values)]], "m")
+    chart = draw_line_chart(["a", "b"], [[ChartPoint(i, value, "new", "") for i, value in enumerate(values)]], "m")
     seen = Reader(chart).seen
     lines = [float(str(a["y1"])) for tag, a in seen if tag == "line"]
     points = [float(str(a["cy"])) for tag, a in seen if tag == "ellipse"]
@@ -96,7 +96,7 @@ def test_points_lie_within_the_axis_range(values: list[float]) -> None:
     assert len({*points}) == len(values)
     tops = [
         float(str(a["y"]))
-        for tag, a in Reader(draw_bar_chart(["a"], [Mark(0, 2.0, "bar", "")], "m")).seen
+        for tag, a in Reader(draw_bar_chart(["a"], [ChartPoint(0, 2.0, "bar", "")], "m")).seen
         if tag == "rect"
     ]
     assert tops == [10.0]

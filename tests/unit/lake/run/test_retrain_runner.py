@@ -26,7 +26,7 @@ from sparkdl.lake.validation.statistics import Statistics
 from sparkdl.optim import SGD, Adam
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.tensors import pack, unpack
-from sparkdl.train import Run
+from sparkdl.train import TrainState
 from tests.support.lakes import ROWS, TABLES, Findings, Tables, day, run_night
 from tests.support.stores import Killed
 
@@ -220,10 +220,10 @@ def test_optimizer_state_carries_over_when_enabled(
 
 
 def test_optimizer_state_grows_with_its_parameters() -> None:
-    def fit(units: int, before: Any = None, optimizer: Any = None) -> tuple[Run, OptimizerState]:
+    def fit(units: int, before: Any = None, optimizer: Any = None) -> tuple[TrainState, OptimizerState]:
         model = nn.Model(nn.Dense(units), nn.SoftmaxCrossEntropy(), (2,))
         size = model.layout.num_trainable
-        run, state = Run(np.zeros(size), (optimizer or Adam()).init(np.zeros(size))), OptimizerState(before)
+        run, state = TrainState(np.zeros(size), (optimizer or Adam()).init(np.zeros(size))), OptimizerState(before)
         state.set_layout(SimpleNamespace(model=model))  # type: ignore[arg-type]
         state.begin(run)
         return run, state

@@ -90,7 +90,7 @@ def test_profile_is_independent_of_the_task_count(tasks: int) -> None:
     x, c = [1.0, 2.0, np.inf, 2.0, 40.0, 2.0], ["a", None, "b", "a", "a", "a"]
     seen = make_profile(x, c, ["1", "1", "2", "2", "2", "2"], [5, -7, 9, 11, 13, 11], tasks)
     assert seen.rows == {"1": 2, "2": 4}
-    assert seen.copies == pytest.approx(1 / 6)
+    assert seen.duplicate_fraction == pytest.approx(1 / 6)
     result = seen.distributions({})
     assert result["x"] == NumberBuckets((1.0, 2.0), (1.0, 3.0, 1.0), 1, 1.0, 40.0)
     assert result["c"] == CategoryCounts({"a": 4, "b": 1}, 1)

@@ -7,7 +7,7 @@ import pytest
 
 from sparkdl import nn
 from sparkdl.nn.layers import packed_transformer
-from sparkdl.train.sparse.embedding_tables import LargeTables
+from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 
 NET = nn.TextEncoder(vocabulary=9, positions=8, width=4, depth=2, heads=2, hidden=6, lora_rank=2, normalize=True)
 X = np.array([[3, 1, 4, 1, 5], [0, 0, 0, 0, 0], [9, 2, 0, 0, 0], [6, 5, 3, 5, 0], [8, 9, 0, 0, 0]])
@@ -44,5 +44,5 @@ def test_recomputed_chunks_repeat_their_dropout_masks(monkeypatch):
 
 def test_token_embeddings_of_bert_base_are_updated_sparsely():
     net = nn.Sequential([nn.TextEncoder(vocabulary=30522, width=768, depth=12, heads=12, hidden=3072), nn.Dense(2)])
-    (table,) = LargeTables.of(nn.Model(net, nn.MSE(), (512,)), 32).tables
+    (table,) = SparseEmbeddings.of(nn.Model(net, nn.MSE(), (512,)), 32).tables
     assert table.names == ("text_encoder_0/tokens/E",)

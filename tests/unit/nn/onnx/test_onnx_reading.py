@@ -13,7 +13,7 @@ from onnx import TensorProto, helper, numpy_helper
 from sparkdl._typing import Array
 from sparkdl.nn import GELU, LSTM, MSE, Ctx, Dense, Graph, Input, Layout, Model, MultiHeadAttention, Sequential, SiLU
 from sparkdl.nn.onnx import from_onnx, to_onnx
-from tests.support.onnx_cases import claimed, outputs, refusals
+from tests.support.onnx_cases import collect_supported_cases, list_import_errors, outputs
 from tests.support.onnx_foreign import Foreign, close, onnx_outputs
 
 RNG = np.random.default_rng(5)
@@ -449,8 +449,8 @@ def test_dynamic_sizes_and_missing_batch_axis_are_reported() -> None:
 
 def test_onnx_conformance_cases_pass_or_are_rejected() -> None:
     """The pooling cases take seconds to generate and run in bench/onnx_models.py instead."""
-    cases = claimed(without=("averagepool", "maxpool"))
-    passed = [case for case in cases if not refusals(case)]
+    cases = collect_supported_cases(without=("averagepool", "maxpool"))
+    passed = [case for case in cases if not list_import_errors(case)]
     assert len(passed) >= 400, f"{len(passed)} of {len(cases)}"
 
 

@@ -12,7 +12,7 @@ from sparkdl._typing import Array
 from sparkdl.backends.spark.serialization import from_bytes, to_bytes
 from sparkdl.errors import ModelFormatError
 from sparkdl.nn import Model, thaw
-from sparkdl.nn.transforms.quantize import quantized
+from sparkdl.nn.transforms.quantize import quantize_model
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.tensors import pack, unpack
 from sparkdl.train.checkpoint.model_io import ModelState, load_model, save_model
@@ -38,7 +38,7 @@ def model_of(name: str) -> tuple[Model, Array, Array]:
 @pytest.mark.parametrize("name", NETS)
 def test_predictions_stay_close(name: str) -> None:
     model, params, x = model_of(name)
-    small, rest = quantized(model, params)
+    small, rest = quantize_model(model, params)
     assert small.constants
     assert all(min(matrix.shape) >= 64 for matrix in small.constants.values())
     assert rest.size + sum(matrix.size for matrix in small.constants.values()) == small.layout.count
@@ -53,14 +53,14 @@ def test_predictions_stay_close(name: str) -> None:
 def test_small_layers_are_not_quantized() -> None:
     model = Model(nn.Sequential((nn.Conv2D(64, 3), nn.Flatten(), nn.Dense(10))), nn.SoftmaxCrossEntropy(), (4, 4, 64))
     params = model.init(np.random.default_rng(0))
-    small, rest = quantized(model, params)
+    small, rest = quantize_model(model, params)
     assert small.constants is None
     np.testing.assert_array_equal(rest, params)
 
 
 def test_quantized_model_round_trips_through_save_and_pickle(tmp_path: Path) -> None:
     model, params, x = model_of("dense")
-    small, rest = quantized(model, params)
+    small, rest = quantize_model(model, params)
     expected = small.predict(rest, x)
     sizes = []
     for name, state in (("whole", ModelState(model, params)), ("small", ModelState(small, rest))):
@@ -76,10 +76,10 @@ def test_quantized_model_round_trips_through_save_and_pickle(tmp_path: Path) -> 
 
 
 def test_matrices_of_another_shape_are_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    save_model(FILES, str(tmp_path / "model"), ModelState(*quantized(*model_of("dense")[:2])))
+    save_model(FILES, str(tmp_path / "model"), ModelState(*quantize_model(*model_of("dense")[:2])))
     path, changed = tmp_path / "model/weights.safetensors", "dense_0/W"
     tensors = unpack(path.read_bytes())
-    monkeypatch.setattr("sparkdl.train.checkpoint.model_io.check_seal", lambda *_: None)
+    monkeypatch.setattr("sparkdl.train.checkpoint.model_io.verify_checksum", lambda *_: None)
     for other, message in (
         ({changed: tensors[changed][1:]}, "do not match the network"),
         ({changed: tensors[changed][:, 1:]}, "lacks a scale for each of its columns"),

@@ -233,9 +233,9 @@ def test_matching_weights_are_loaded() -> None:
     del tensors["conv2d_0/b"]
     before = params.copy()
     with pytest.raises(ValueError, match=r"not even without its head, dense_9: .*missing: conv2d_0/b"):
-        nn.take_weights(model.layout, params, tensors, leave=["dense_7/b"])
+        nn.copy_matching_weights(model.layout, params, tensors, leave=["dense_7/b"])
     assert np.array_equal(params, before)
-    report = nn.take_weights(model.layout, params, tensors, leave=["dense_7/b"], partial=True)
+    report = nn.copy_matching_weights(model.layout, params, tensors, leave=["dense_7/b"], partial=True)
     assert report.reshaped == (("dense_9/W", (6, 3), (6, 10)),)
     assert (report.missing, report.unused) == (("conv2d_0/b", "dense_7/b"), ("old",))
     assert set(report.taken) | set(report.left) == set(NAMES)
@@ -251,7 +251,7 @@ def test_matching_weights_are_loaded() -> None:
 def test_head_may_be_for_other_classes() -> None:
     model, params = model_of()
     other, theirs = model_of(nn.replace_head(NET, 8))
-    report = nn.take_weights(model.layout, params, other.layout.views(theirs))
+    report = nn.copy_matching_weights(model.layout, params, other.layout.views(theirs))
     assert report.left == ("dense_9/W", "dense_9/b")
     n = len(params) - 6 * 3 - 3 - 14  # all but the head and the statistics
     assert np.array_equal(params[:n], theirs[:n])
@@ -261,7 +261,7 @@ def test_head_may_be_for_other_classes() -> None:
 def test_unrelated_weights_are_rejected(partial: bool) -> None:
     model, params = model_of()
     with pytest.raises(ValueError, match=r"do not fit the net, .*: 0 of .* parameters taken; missing: conv2d_0/W"):
-        nn.take_weights(model.layout, params, {"x": np.zeros(3)}, partial=partial)
+        nn.copy_matching_weights(model.layout, params, {"x": np.zeros(3)}, partial=partial)
 
 
 def test_torchvision_weights_load_for_other_classes() -> None:
@@ -272,7 +272,7 @@ def test_torchvision_weights_load_for_other_classes() -> None:
     for own, left in ((net, 2), (nn.replace_head(net, nn.Sequential([nn.Dense(8), nn.ReLU(), nn.Dense(5)])), 4)):
         layout = nn.Layout(own.specs((224, 224, 3)))
         params = np.zeros(layout.size, np.float32)
-        report = nn.take_weights(layout, params, state)
+        report = nn.copy_matching_weights(layout, params, state)
         assert report.left == tuple(s.name for s in layout.trainable_segments[-left:])
         stem = state["conv1.weight"].transpose(2, 3, 1, 0)
         np.testing.assert_allclose(layout.views(params)["conv2d_0/W"], stem, rtol=1e-6)

@@ -20,16 +20,16 @@ from sparkdl.train.callbacks.base import (
     StopAtValue,
     TimeBudget,
 )
-from sparkdl.train.callbacks.monitor import direction
+from sparkdl.train.callbacks.monitor import improvement_sign
 from sparkdl.train.history import History
-from sparkdl.train.state import Run
+from sparkdl.train.state import TrainState
 
 
-def make_run(figures: tuple[str, ...] = ()) -> Run:
-    return Run(params=np.zeros(3), figures=figures)
+def make_run(figures: tuple[str, ...] = ()) -> TrainState:
+    return TrainState(params=np.zeros(3), figures=figures)
 
 
-def epoch(run: Run, callback: Callback, **logs: float) -> None:
+def epoch(run: TrainState, callback: Callback, **logs: float) -> None:
     """Simulate one epoch, setting the weights to the epoch number."""
     run.epoch += 1
     run.params[:] = run.epoch
@@ -38,7 +38,9 @@ def epoch(run: Run, callback: Callback, **logs: float) -> None:
     callback.epoch_end(run, record)
 
 
-def fit(callback: Callback, values: Sequence[float], name: str = "val_loss", run: Run | None = None) -> Run:
+def fit(
+    callback: Callback, values: Sequence[float], name: str = "val_loss", run: TrainState | None = None
+) -> TrainState:
     """Simulate epochs with the given metric values until the callback stops the run."""
     run = run or make_run()
     callback.begin(run)
@@ -98,7 +100,7 @@ def test_patience_and_best_survive_a_resume() -> None:
     first = Callbacks([EarlyStopping(patience=2)])
     run = fit(first, [0.5, 0.6])
     first.collect(run)
-    resumed = Run(params=np.full(3, 2.0), epoch=2, callback_state=run.callback_state)
+    resumed = TrainState(params=np.full(3, 2.0), epoch=2, callback_state=run.callback_state)
     fit(Callbacks([EarlyStopping(patience=2)]), [0.55, 0.1], run=resumed)
     assert resumed.epoch == 3
     assert resumed.params.tolist() == [1, 1, 1]
@@ -123,7 +125,7 @@ def test_best_model_survives_a_resume() -> None:
     first = Callbacks([BestModel()])
     run = fit(first, [0.5, 0.3])
     first.collect(run)
-    resumed = Run(params=np.zeros(3), epoch=2, callback_state=run.callback_state)
+    resumed = TrainState(params=np.zeros(3), epoch=2, callback_state=run.callback_state)
     assert fit(Callbacks([BestModel()]), [0.4], run=resumed).params[0] == 2
 
 
@@ -181,16 +183,16 @@ def test_callbacks_run_in_order_and_the_last_to_restore_decides() -> None:
         def __init__(self, name: str) -> None:
             self.name = name
 
-        def begin(self, run: Run) -> None:
+        def begin(self, run: TrainState) -> None:
             seen.append(f"{self.name} begin")
 
-        def step_end(self, run: Run, logs: Any) -> None:
+        def step_end(self, run: TrainState, logs: Any) -> None:
             seen.append(f"{self.name} step")
 
-        def epoch_end(self, run: Run, logs: Any) -> None:
+        def epoch_end(self, run: TrainState, logs: Any) -> None:
             seen.append(f"{self.name} epoch")
 
-        def end(self, run: Run) -> None:
+        def end(self, run: TrainState) -> None:
             seen.append(f"{self.name} end")
 
     both, run = Callbacks([Note("a"), Note("b")]), make_run()
@@ -212,7 +214,7 @@ def test_callbacks_run_in_order_and_the_last_to_restore_decides() -> None:
 
 def test_callbacks_of_the_same_class_have_separate_states() -> None:
     callbacks, run = Callbacks([BestModel("loss"), Callback(), BestModel("accuracy")]), make_run()
-    fit(callbacks, [0.5], "loss", run=Run(params=np.zeros(3), figures=("loss", "accuracy")))
+    fit(callbacks, [0.5], "loss", run=TrainState(params=np.zeros(3), figures=("loss", "accuracy")))
     callbacks.collect(run)
     assert list(run.callback_state) == ["BestModel"]
     assert list(callbacks.items) == ["BestModel", "Callback", "BestModel:2"]
@@ -252,12 +254,12 @@ def test_epoch_without_validation_is_ignored(callback: Callback) -> None:
 
 def test_direction_is_inferred_from_the_metric_name() -> None:
     names = ["loss", "val_loss", "mse", "val_mae", "accuracy", "val_top_5", "f1_micro", "precision", "auc", "r2"]
-    assert [direction(n) for n in names] == [-1] * 4 + [1] * 6
-    assert (direction("accuracy", "min"), direction("x", "max")) == (-1, 1)
+    assert [improvement_sign(n) for n in names] == [-1] * 4 + [1] * 6
+    assert (improvement_sign("accuracy", "min"), improvement_sign("x", "max")) == (-1, 1)
     with pytest.raises(ConfigError, match="cannot infer whether to minimize or maximize 'val_gain'"):
-        direction("val_gain")
+        improvement_sign("val_gain")
     with pytest.raises(ConfigError, match='"auto", "min" or "max"; got \'up\''):
-        direction("loss", "up")  # type: ignore[arg-type]
+        improvement_sign("loss", "up")  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(

@@ -13,8 +13,8 @@ import pytest
 from sparkdl.train.callbacks import progress as lines
 from sparkdl.train.callbacks import progress as module
 from sparkdl.train.callbacks.base import Callbacks
-from sparkdl.train.callbacks.progress import Progress, epoch_line
-from sparkdl.train.state import Run
+from sparkdl.train.callbacks.progress import Progress, format_epoch_line
+from sparkdl.train.state import TrainState
 
 RECORD = {
     "epoch": 3,
@@ -62,7 +62,7 @@ class Clock:
 
 def fit(
     progress: Progress,
-    run: Run,
+    run: TrainState,
     epochs: int,
     steps: int = 2,
     clock: Clock | None = None,
@@ -81,20 +81,20 @@ def fit(
     progress.end(run)
 
 
-def make_planned_run(epochs: int = 2) -> Run:
-    return Run(params=np.zeros(1), epochs=epochs, steps_per_epoch=2)
+def make_planned_run(epochs: int = 2) -> TrainState:
+    return TrainState(params=np.zeros(1), epochs=epochs, steps_per_epoch=2)
 
 
 def test_epoch_line_formats_metrics() -> None:
-    assert epoch_line(RECORD, 20, 70.4) == (
+    assert format_epoch_line(RECORD, 20, 70.4) == (
         "epoch  3/20  loss 0.1234  accuracy 0.967  val_loss 0.1410  val_accuracy 0.950  1,234 samples/s  12.3 s  "
         "eta 0:01:10"
     )
-    assert epoch_line({"epoch": 3, "loss": 1e-5, "mae": 12345.0, "r2": -2e5}) == (
+    assert format_epoch_line({"epoch": 3, "loss": 1e-5, "mae": 12345.0, "r2": -2e5}) == (
         "epoch 3  loss 1.000e-05  mae 1.234e+04  r2 -2e+05"
     )
-    assert epoch_line({"epoch": 1}, left=36005) == "epoch 1  eta 10:00:05"
-    assert epoch_line({"epoch": 1, "loss": float("nan")}).endswith("loss nan")
+    assert format_epoch_line({"epoch": 1}, left=36005) == "epoch 1  eta 10:00:05"
+    assert format_epoch_line({"epoch": 1, "loss": float("nan")}).endswith("loss nan")
 
 
 def test_log_gets_one_line_per_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -132,7 +132,7 @@ def test_a_terminal_gets_a_bar_and_lines() -> None:
 
 
 def test_a_bar_resumes_within_its_epoch() -> None:
-    out, run = Terminal(), Run(params=np.zeros(1), epochs=1, steps_per_epoch=10, step_in_epoch=7)
+    out, run = Terminal(), TrainState(params=np.zeros(1), epochs=1, steps_per_epoch=10, step_in_epoch=7)
     progress = Progress(out)
     progress.begin(run)
     run.step_in_epoch += 1
@@ -190,7 +190,7 @@ def test_broken_pipe_does_not_stop_training() -> None:
         def write(self, text: str) -> int:
             raise BrokenPipeError
 
-    shown, run = Progress(Broken()), Run(np.zeros(1), epochs=2, steps_per_epoch=1)
+    shown, run = Progress(Broken()), TrainState(np.zeros(1), epochs=2, steps_per_epoch=1)
     shown.begin(run)
     shown.epoch_end(run, RECORD)
     run.stop("interrupted")
@@ -272,20 +272,20 @@ def test_a_fit_in_another_thread_gets_one_line() -> None:
 def test_default_progress_is_rate_limited_outside_terminals(monkeypatch: pytest.MonkeyPatch) -> None:
     """A quarter of an hour in a log: nothing in the first ten seconds, then about a dozen lines, and the last epoch."""
     own = Progress(quiet=True)
-    assert Progress.among([own]) is own
+    assert Progress.find_or_create([own]) is own
     out, clock = io.StringIO(), Clock(monkeypatch)
     monkeypatch.setattr(sys, "stderr", out)
-    fit(Progress.among([]), make_planned_run(9), 9, clock=clock, seconds=(1,) * 9)
+    fit(Progress.find_or_create([]), make_planned_run(9), 9, clock=clock, seconds=(1,) * 9)
     assert out.getvalue() == ""
     run = make_planned_run(1000)
     run.history.append(RECORD | {"epoch": 1000})
-    fit(Progress.among([]), run, 1000, clock=clock, seconds=(0.9,) * 1000)
+    fit(Progress.find_or_create([]), run, 1000, clock=clock, seconds=(0.9,) * 1000)
     message = [line.split()[1] for line in out.getvalue().splitlines()]
     assert message[0] in ("12", "12/1000")
     assert message[-1] == "1000/1000"
     assert 10 <= len(message) <= 15
     monkeypatch.setattr(sys, "stderr", Terminal())
-    fit(Progress.among([]), make_planned_run(), 2)
+    fit(Progress.find_or_create([]), make_planned_run(), 2)
     assert sys.stderr.getvalue().count("\n") == 2  # type: ignore[attr-defined]
 
 

@@ -18,17 +18,17 @@ from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.lock import Lock
 from sparkdl.train.callbacks.base import Callbacks, EarlyStopping
 from sparkdl.train.checkpoint.writer import Checkpoints
-from sparkdl.train.state import Run
+from sparkdl.train.state import TrainState
 
 LAYOUT = Layout(Sequential([Dense(4), Dense(2)]).specs((3,)))
 
 
-def make_run(dtype: Any = np.float32, layout: Layout = LAYOUT) -> Run:
+def make_run(dtype: Any = np.float32, layout: Layout = LAYOUT) -> TrainState:
     params = np.zeros(layout.size, dtype)
-    return Run(params, {"m": np.zeros_like(params), "t": np.zeros(1, np.int64)})
+    return TrainState(params, {"m": np.zeros_like(params), "t": np.zeros(1, np.int64)})
 
 
-def trained(step: int = 120, **logs: float) -> Run:
+def trained(step: int = 120, **logs: float) -> TrainState:
     """A run after one epoch of `step` updates."""
     rng, run = np.random.default_rng(step), make_run()
     run.params[:] = rng.standard_normal(run.params.size)
@@ -233,7 +233,7 @@ def fit(kept: Checkpoints, epochs: int, steps: int) -> list[tuple[int, int]]:
     run, saved = make_run(), []
     save = kept.save
 
-    def noted(run: Run) -> None:
+    def noted(run: TrainState) -> None:
         saved.append((run.epoch, run.step))
         save(run)
 
@@ -351,7 +351,7 @@ class Full(LocalFiles):
         super().write_bytes(path, data)
 
 
-def large(step: int) -> Run:
+def large(step: int) -> TrainState:
     """A run whose checkpoint takes 1 MB."""
     run = trained(step)
     run.strategy_state["memory"] = np.zeros(1_000_000, np.uint8)

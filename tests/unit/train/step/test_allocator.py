@@ -28,9 +28,9 @@ def step() -> None:
 def faults_of_steps() -> list[int]:
     """Count the page faults of a step after `hold` and of a step after `release`."""
     found = []
-    for change in (memory.hold, memory.release):
+    for change in (memory.retain_freed_memory, memory.release_freed_memory):
         change()
-        if change is memory.hold:
+        if change is memory.retain_freed_memory:
             step()
         before = faults()
         step()
@@ -49,8 +49,8 @@ def test_hold_avoids_page_faults_until_release() -> None:
 
 def test_hold_does_nothing_without_glibc(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory, "_glibc", lambda: None)
-    memory.hold()
-    memory.release()
+    memory.retain_freed_memory()
+    memory.release_freed_memory()
 
 
 def test_scratch_buffers_are_cached_per_name_and_thread() -> None:

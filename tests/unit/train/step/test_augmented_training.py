@@ -15,7 +15,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.nn import MSE, Dense, Flatten, Loss, Sequential, SoftmaxCrossEntropy
 from sparkdl.optim import SGD
 from sparkdl.train import Training
-from sparkdl.train.step.mixup import Mixture, draw_mixture
+from sparkdl.train.step.mixup import MixupCoefficients, draw_mixture
 
 SPEC = DataSpec(("pixels",), "label", shape=(4, 5, 3), scale=1 / 255)
 RNG = np.random.default_rng(3)
@@ -83,7 +83,7 @@ def test_mixup_coefficients_follow_the_beta_distribution() -> None:
 @pytest.mark.parametrize("w", [None, np.array([1.0, 2.0, 0.5])])
 def test_mixup_loss_matches_its_definition(loss: Loss, y: Array, targets: Array | None, w: Array | None) -> None:
     """Checks the per-row definition, and cross-entropy against the mixed label distribution."""
-    of, z = Mixture(np.array([1.0, 0.25, 0.0]), np.array([1, 2, 0])), RNG.standard_normal((3, 3))
+    of, z = MixupCoefficients(np.array([1.0, 0.25, 0.0]), np.array([1, 2, 0])), RNG.standard_normal((3, 3))
     total, weight, dz = of.loss(loss, z, y, w)
     weights = np.ones(3) if w is None else w
     expected, expected_weight, expected_dz = 0.0, 0.0, np.zeros((3, 3))

@@ -13,7 +13,7 @@ import pytest
 
 from sparkdl import nn
 from sparkdl._typing import Array
-from sparkdl.nn import Ctx, Exchange, Model
+from sparkdl.nn import CommunicationHooks, Ctx, Model
 from sparkdl.train.step import threads as threads_module
 from sparkdl.train.step.threads import Threads, cores
 
@@ -128,7 +128,7 @@ def test_a_layer_is_reported_once_when_its_gradients_are_complete(kind: str, thr
     layout = batch.model.layout
     for key, t in enumerate((Threads(1), threads)):
         grad = np.zeros(layout.size)
-        ctx = Ctx(train=True, exchange=Exchange(ready=listener(grad, key)))
+        ctx = Ctx(train=True, exchange=CommunicationHooks(ready=listener(grad, key)))
         t.accumulate(batch.model, batch.params, grad, batch.x, batch.y, batch.w, ctx, first=True)
         events[key].append(("", grad))  # in the end everything is there
     assert [path for path, _ in events[0]] == [path for path, _ in events[1]]
@@ -148,7 +148,7 @@ def test_allreduce_is_called_once_per_sum(threads: Threads) -> None:
         sums *= 2
 
     alone = batch.run(threads, Ctx(train=True))
-    grad, _, z = batch.run(threads, Ctx(train=True, exchange=Exchange(allreduce=doubled)))
+    grad, _, z = batch.run(threads, Ctx(train=True, exchange=CommunicationHooks(allreduce=doubled)))
     np.testing.assert_allclose(z, alone[2], rtol=1e-9, atol=1e-10)
     n = batch.model.layout.num_trainable
     np.testing.assert_allclose(grad[:n], alone[0][:n], rtol=1e-8, atol=1e-10)
