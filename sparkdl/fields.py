@@ -67,13 +67,19 @@ COUNT: Mapping[str, Any] = {"within": Interval(1, math.inf, "[)", integer=True)}
 
 
 def check_positive(owner: str, name: str, value: object) -> None:
-    """Raise InvalidValueError unless the argument `name` of the class `owner` is an integer of at least 1."""
+    """Raise InvalidValueError unless `value` is an integer >= 1.
+
+    The message names the class (`owner`) and its argument (`name`).
+    """
     if not isinstance(value, Integral) or value < 1:
         raise InvalidValueError(f"{owner}({name}={value!r}): {name} must be an integer of at least 1.")
 
 
 def check_choice(owner: str, name: str, value: object, allowed: Collection[object]) -> None:
-    """Raise InvalidValueError unless the argument `name` of the class `owner` is one of the allowed values."""
+    """Raise InvalidValueError unless `value` is in `allowed`.
+
+    The message names the class (`owner`) and its argument (`name`).
+    """
     if value not in tuple(allowed):
         raise InvalidValueError(f"{owner}({name}={value!r}): {name} must be one of {', '.join(map(repr, allowed))}.")
 

@@ -116,7 +116,10 @@ class Bags(NamedTuple):
 
     @classmethod
     def from_cells(cls, column: Array) -> Bags:
-        """Unpack the output of `to_cells`. A column of integers gives one entry of weight 1 per row."""
+        """Unpack a column (N,) of byte strings, as written by `to_cells`, into sparse vectors.
+
+        In a column of plain integers, each integer becomes a one-hot vector.
+        """
         if not cls.are_cells(column):
             return cls(np.arange(len(column) + 1), column.astype(np.intp), np.ones(len(column), np.float32))
         entries = np.frombuffer(b"".join(column.tolist()), BAG_ENTRY)

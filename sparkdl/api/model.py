@@ -431,7 +431,7 @@ class TrainedModel:
         save_model(resolve_filesystem(path), path, self._state, overwrite)
 
     def files(self) -> dict[str, bytes]:
-        """Return the contents of the files that `save` writes, by file name."""
+        """Serialize the model in memory, as a mapping from file name to the bytes that `save` would write."""
         return model_files(self._state)
 
     @property

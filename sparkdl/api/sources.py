@@ -50,7 +50,10 @@ def is_spark_frame(data: object) -> TypeGuard[DataFrame]:
 
 
 def create_backend(data: object, workers: int = 0, master: Master | Backend = "threads") -> Backend:
-    """Create the Spark backend for a Spark DataFrame, else the local backend `master`. `workers=0` uses all CPUs."""
+    """Create a Spark backend for a Spark DataFrame, and a local backend for any other data.
+
+    `master` selects the type of local backend. `workers=0` uses all CPUs.
+    """
     if is_spark_frame(data):
         # Imported lazily: Spark Connect needs no JVM gateway, classic Spark no gRPC, and local training neither.
         from sparkdl.data.spark.session import is_connect

@@ -187,7 +187,7 @@ class ScheduledPeers(Peers, Protocol):
         """Record that all ranks have connected, which lets the next fit of this driver start."""
 
     def has_competitor(self) -> bool:
-        """Return whether another fit of this driver holds slots that it will release when it finishes."""
+        """Return whether another training run on this driver currently occupies task slots."""
 
 
 class Backend(Protocol):
@@ -252,7 +252,23 @@ class Backend(Protocol):
         """
 
     def spread(self, shards: Shards, placement: Placement | int) -> Shards:
-        """Reshard the same rows for a new placement or shard count. The caller must delete the result."""
+        """Reshard the same rows for a new placement or shard count. The caller must delete the result.
+
+        Args:
+            shards: The current data shards.
+            placement: The new assignment of shards to ranks, or a number of shards.
+
+        Returns:
+            The new shards.
+        """
 
     def run_peers(self, shards: Shards, fn: Callable[[Member], None]) -> Peers:
-        """Start `fn` concurrently as one rank per shard, and return a handle without waiting."""
+        """Start `fn` concurrently as one rank per shard, and return a handle without waiting.
+
+        Args:
+            shards: The data shards, one per rank.
+            fn: Function that each rank runs. Its argument provides the rank number and the shard.
+
+        Returns:
+            A handle with which to wait for the ranks or cancel them.
+        """

@@ -123,7 +123,8 @@ def parse_worker_counts(text: str) -> list[int]:
                 size = size + int(step) if colon else 2 * size
     except ValueError:
         raise argparse.ArgumentTypeError(
-            f"takes numbers of workers from 1 to {MAX_WORKERS:,}: 8,64 or 8..4096 (doubling) or 4..16:4; got {text!r}"
+            f"takes numbers of workers from 1 to {MAX_WORKERS:,}, written as a list (8,64), "
+            f"a doubling range (8..4096) or a range with a step (4..16:4); got {text!r}"
         ) from None
     return sorted(counts)
 

@@ -176,7 +176,7 @@ def read(
     options: Mapping[str, Any] | None = None,
     schema: StructType | None = None,
 ) -> Any:
-    """Open the data at `path` in the format `form`: as a DataFrame, or as `DataFiles` if `spark` is None.
+    """Open a data set as a DataFrame, or as `DataFiles` if `spark` is None. `form` is the file format.
 
     An explicit `schema` replaces type detection and uses Spark's own parser.
     """

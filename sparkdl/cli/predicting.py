@@ -68,7 +68,7 @@ class Output:
 def read_for_model(
     info: DataInfo, spark: SparkSession, path: str, form: str | None = None, options: Mapping[str, Any] | None = None
 ) -> DataFrame:
-    """Read files in the format `form`, using the column types and reader choices of the model that `info` describes."""
+    """Read data files with the column types and parser options used in training. `form` is the file format."""
     return read_files(spark, spark_path(path, spark), form, options, info=info)
 
 

@@ -76,7 +76,10 @@ def split_union(kind: Any) -> tuple[Any, ...]:
 
 
 def describe_type(kind: Any, *, python: bool = False) -> str:
-    """Describe an annotation for an error message, such as "an integer >= 1". `python` selects Python's terms."""
+    """Describe a type annotation for an error message, such as "an integer >= 1".
+
+    If `python` is true, use Python's type names instead of TOML's.
+    """
     plain, markers = split_annotated(kind)
     origin, args = get_origin(plain), get_args(plain)
     if origin in UNIONS:

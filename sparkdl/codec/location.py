@@ -59,7 +59,7 @@ class ConfigLocation(NamedTuple):
         return self._replace(key=key)
 
     def error(self, text: str) -> ConfigError:
-        """Build the error "SOURCE: KEY text"."""
+        """Build a ConfigError whose message is the file name and the key, followed by `text`."""
         return self._build_error(f"{self.key} {text}")
 
     def must_be(self, rule: str, value: Any, hint: str = "") -> ConfigError:
@@ -97,7 +97,10 @@ class ConfigLocation(NamedTuple):
         return self.must_be(format_choices(choices, python=self.python), value, hint)
 
     def wrap_error(self, error: Exception, keys: Iterable[str]) -> ConfigError:
-        """Add this location to a constructor's error. A leading field name from `keys` becomes a dotted key."""
+        """Convert a constructor's exception to a ConfigError that names this file and key.
+
+        If the message starts with a field name listed in `keys`, that name is expanded to its full dotted key.
+        """
         text = str(error).removeprefix(f"{self.key}.")
         if text.partition(" ")[0].partition(".")[0] in keys or not self.key:
             return self._build_error(self.at(text).key)
@@ -123,7 +126,7 @@ class ConfigLocation(NamedTuple):
     def drop_stale_keys(
         self, table: Mapping[str, Any], tag: str, known: Collection[str], old: Collection[str] | None = None
     ) -> dict[str, Any]:
-        """Drop the keys that the file set for a class that an override has replaced, and log a warning.
+        """Drop the keys that no longer apply after a `--set` override selected another class, and log a warning.
 
         For example, `--set optimizer.name=adam` drops the `momentum` that the file set for SGD.
 

@@ -56,7 +56,7 @@ class NamedVariants(NamedTuple):
     find_custom: Callable[[str, ConfigLocation], type] | None = None
 
     def infer_name(self, table: Mapping[str, Any], where: ConfigLocation) -> str:
-        """Return the default name.
+        """Return the default class name for a configuration section that does not name a class.
 
         Args:
             table: Constructor arguments without a class name.
@@ -101,7 +101,7 @@ class NamedVariants(NamedTuple):
         raise NotSerializableError(f"{cls.__module__}.{cls.__qualname__} cannot be written as data: {reason}.")
 
     def drop_stale_keys(self, name: str, arguments: Mapping[str, Any], where: ConfigLocation) -> dict[str, Any]:
-        """Drop the arguments that the file set for a class that an override has replaced with `name`."""
+        """Drop the constructor arguments that no longer apply after a `--set` override selected another class."""
         if where.key not in where.overridden:
             return dict(arguments)
         old = self.classes.get(str(where.overridden[where.key].file.get(self.tag)))
@@ -285,7 +285,10 @@ class Schema:
         return self.build(choice.find_class(name, where), choice.drop_stale_keys(name, arguments, where), where)
 
     def _convert_union(self, kind: Any, value: Any, where: ConfigLocation) -> Any:
-        """Convert to the first matching member of a union. With one candidate, raise its more specific error."""
+        """Convert a value to the first matching type of a union annotation.
+
+        If only one type is a candidate, that type's own error is raised, because it is more specific.
+        """
         members = split_union(kind)
         candidates = [m for m in members if self._find_choice(m) or matches_outer_type(split_annotated(m)[0], value)]
         if len(candidates) == 1 and (self._find_choice(candidates[0]) or isinstance(value, Mapping | list | tuple)):
@@ -300,7 +303,7 @@ class Schema:
     def _construct(
         self, cls: type[T], values: Mapping[tuple[str, ...], Any], path: tuple[str, ...], where: ConfigLocation
     ) -> T:
-        """Call `cls` with the values under `path`, constructing inlined dataclasses recursively."""
+        """Instantiate a dataclass from parsed field values, building its nested `Inline` dataclasses recursively."""
         arguments = {}
         for name in dict.fromkeys(p[len(path)] for p in values if p[: len(path)] == path):
             if (field_path := (*path, name)) in values:
@@ -321,7 +324,7 @@ def _to_builtin(value: Any) -> Any:
 
 
 def _convert_scalar(plain: Any, markers: Iterable[Any], value: Any, where: ConfigLocation) -> Any:
-    """Check a scalar against its Interval markers, and resolve it if it is a path."""
+    """Check that a scalar is in its annotated range. Resolve a relative path against the base directory."""
     if plain is float and not abs(value) <= sys.float_info.max:  # NaN, infinity, or an integer too large for a float
         raise where.must_be("a finite number", value)
     if (PATH in markers and not value) or not all(value in m for m in markers if isinstance(m, Interval)):

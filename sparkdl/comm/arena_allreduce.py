@@ -76,7 +76,10 @@ def is_small_vector(size: int, nbytes: int) -> bool:
 
 
 def group_ranks_by_arena(t: Transport, tag: int = 0) -> Hosts:
-    """Group the ranks by shared-memory arena. The first call creates the arenas, and all ranks must make it."""
+    """Group the ranks that share a memory region (arena).
+
+    The first call creates the regions, so all ranks must make that call together.
+    """
     arena = t.arena
     if arena is None:
         return Hosts(tuple(range(t.size)))
@@ -127,7 +130,7 @@ def _allgather_rows(t: Transport, rows: Array, tag: int) -> None:
 
 
 def _slot_bytes(members: int) -> int:
-    """Return the size of one shared buffer, a power of two, for an arena of `members` ranks."""
+    """Choose the size in bytes, a power of two, of each rank's shared-memory staging buffer."""
     limit = max(MIN_SLOT_BYTES, min(MAX_SLOT_BYTES, ARENA_BYTES // (SLOTS * members)))
     return 1 << (limit.bit_length() - 1)
 
@@ -181,14 +184,14 @@ class _PipelinedAllreduce:
                 self.arena.wait(TAKEN, self.first + rounds - 1, self.tag, self.vec)
 
     def _slices(self, i: int) -> Iterator[tuple[slice, slice]]:
-        """Yield each rank's slice for round i, as a range in the slot and a range in the vector."""
+        """Yield the range that each rank reduces in round i, within the staging buffer and within the vector."""
         a, b = self.parts[i]
         bounds = chunk_bounds(b - a, self.leaders) + (b - a,) * (len(self.arena.members) - self.leaders)
         for c, d in pairwise(bounds):
             yield slice(c, d), slice(a + c, a + d)
 
     def _member_view(self, index: int, i: int, inner: slice, outer: slice) -> Array:
-        """Return a view of a member's data for one slice, from its shared vector or else from its slot."""
+        """Return a view of a rank's data, from its vector if that is shared, otherwise from its staging buffer."""
         vec = self.vectors[index]
         return self.arena.slot(index, self.first + i, self.vec.dtype)[inner] if vec is None else vec[outer]
 

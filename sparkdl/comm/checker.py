@@ -34,7 +34,7 @@ class ScheduleError(SparkdlError, AssertionError):
 class SymbolicSum(NamedTuple):
     """A symbolic vector element: a bit mask of the contributing ranks and the id of its summation expression.
 
-    Rank r starts with Term(1 << r, r). Identical expressions have the same id.
+    Rank r starts with SymbolicSum(1 << r, r). Identical expressions have the same id.
     """
 
     ranks: int
@@ -109,7 +109,8 @@ class _SymbolicRun:
         sender = self.states[recv.peer]
         if send.stop - send.start != recv.stop - recv.start:
             raise ScheduleError(
-                f"rank {sender.rank}'s {send} is received by rank {state.rank} as {recv}, step {state.at}"
+                f"rank {sender.rank}'s {send} is received by rank {state.rank} as {recv}, step {state.at}. "
+                "A send and its receive must have the same length."
             )
         incoming = sender.values[self.number[send.start] : self.number[send.stop]]
         if recv.how == "merge":
@@ -139,7 +140,10 @@ class _SymbolicRun:
 
     def _add(self, a: SymbolicSum, b: SymbolicSum, state: _SymbolicRank) -> SymbolicSum:
         if a.ranks & b.ranks:
-            raise ScheduleError(f"rank {state.rank}, step {state.at}: rank mask {a.ranks & b.ranks:b} is added twice")
+            raise ScheduleError(
+                f"rank {state.rank}, step {state.at}: rank mask {a.ranks & b.ranks:b} is added twice. "
+                "Each rank must contribute to a sum exactly once."
+            )
         return SymbolicSum(
             a.ranks | b.ranks, self.forms.setdefault((a.form, b.form), len(self.states) + len(self.forms))
         )
@@ -157,7 +161,10 @@ def _check_step(rank: int, number: int, step: ScheduleStep, size: int, count: in
         busy = [] if recv.how == "merge" else list[Send | Recv](step.sends)
         busy += [r for r in step.recvs[:i] if recv.how == "copy" or r.how != recv.how]
         if any(m.start < recv.stop and recv.start < m.stop for m in busy):
-            raise ScheduleError(f"{where}: {recv} overlaps another slice of {step}")
+            raise ScheduleError(
+                f"{where}: {recv} overlaps another slice of {step}. "
+                "A receive must not overwrite data that the same step still uses."
+            )
 
 
 def run_symbolically(
@@ -236,4 +243,4 @@ def _check_owners(
         for rank, terms in enumerate(values):
             for term in terms[edges.index(start) : edges.index(stop)]:
                 if term != SymbolicSum(1 << owner, owner):
-                    raise ScheduleError(f"rank {rank}: [{start}, {stop}) should be rank {owner}'s; it is {term}")
+                    raise ScheduleError(f"rank {rank}: [{start}, {stop}) should be rank {owner}'s data; got {term}")

@@ -110,9 +110,9 @@ def rank_algorithms(hosts: Hosts, links: MeasuredLinks, nbytes: int) -> list[Can
 
 
 def select_benchmark_candidates(hosts: Hosts, links: MeasuredLinks, nbytes: int) -> list[Candidate]:
-    """Select the algorithms to benchmark.
+    """Select the allreduce algorithms to benchmark: those with the lowest predicted time.
 
-    These are the predicted fastest and, if cores are oversubscribed, those with the least total CPU work.
+    If there are more ranks than cores, the algorithms with the least total CPU work are included too.
     """
     ranked = rank_algorithms(hosts, links, nbytes)
     flat, pair = links.flat, links.pair or links.flat

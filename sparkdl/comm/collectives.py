@@ -357,6 +357,7 @@ def alltoallv(t: Transport, parts: Sequence[Array], counts: Sequence[int] | None
     if len(parts) != t.size or (counts is not None and len(counts) != t.size):
         raise InvalidValueError(
             f"alltoallv needs one array and one count for each of {t.size} ranks; got {len(parts)} arrays"
+            f" and {'no' if counts is None else len(counts)} counts"
         )
     if counts is None:
         sizes = alltoallv(t, [np.array([part.size]) for part in parts], [1] * t.size, tag)
@@ -408,7 +409,7 @@ def _resolve_bounds(t: Transport, vec: Array, bounds: tuple[int, ...] | None) ->
     if bounds is None:
         return chunk_bounds(vec.size, t.size)
     if len(bounds) != t.size + 1 or bounds[0] != 0 or bounds[-1] != vec.size or any(a > b for a, b in pairwise(bounds)):
-        raise InvalidValueError(f"bounds must rise from 0 to {vec.size} in {t.size} chunks; got {bounds}")
+        raise InvalidValueError(f"bounds must rise from 0 to {vec.size} in {t.size} chunks, one per rank; got {bounds}")
     return bounds
 
 

@@ -37,7 +37,7 @@ class Candidate(NamedTuple):
 
 
 def measure_link(t: Transport, rings: Sequence[Sequence[int]]) -> LinkCost:
-    """Measure the link cost while the ranks in each ring send to their right neighbor. All ranks must call it.
+    """Measure network latency and bandwidth by passing messages around rings of ranks. All ranks must call this.
 
     The latency is the larger of the ring exchange's and a ping-pong's. Ranks outside the rings only receive the result.
     """

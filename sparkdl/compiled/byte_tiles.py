@@ -113,7 +113,7 @@ class _TileEmitter:
             builder.store(output, builder.bitcast(where, numbers_of.as_pointer()), align=1)
 
     def _add_products(self, place: Any, xs: list[Any], factors: list[Any]) -> None:
-        """Add one group of products to the accumulator at `place`."""
+        """Emit IR that multiplies a group of int8 operands and adds the products to one accumulator."""
         builder = self.builder
         pairs = [
             self._multiply_add_pairs(0, self.shorts_of, *(builder.bitcast(v, self.bytes_of) for v in operands))

@@ -70,7 +70,7 @@ def _candidate_roots(prefer_package: bool) -> Iterator[Path]:
 
 
 def _search_path() -> Iterator[Path]:
-    """Yield the folders to load from: the writable folder and the read-only candidates that precede it."""
+    """Yield the kernel cache folders to search: the writable folder and any read-only ones of higher priority."""
     for root in _candidate_roots(prefer_package=True):
         yield (folder := root / _folder_name())
         if folder == find_writable_folder():

@@ -131,7 +131,10 @@ def _accepts(builder: Callable[..., Any], key: str) -> bool:
 
 
 def find_forms(table: Mapping[str, Any]) -> list[str]:
-    """Return the keys that define the network. An integer `layers` is a builder argument, as in `lstm_classifier`."""
+    """Return which of the keys "name", "function" and "layers" define the network in a [model] section.
+
+    An integer `layers` does not count, because it is an argument of builders such as `lstm_classifier`.
+    """
     return [key for key in FORMS if key in table and not (key == "layers" and isinstance(table[key], int))]
 
 
@@ -207,7 +210,10 @@ def _find_builder(model: ModelConfig, where: ConfigLocation) -> Callable[..., An
 
 
 def _trusted_location(model: ModelConfig) -> ConfigLocation:
-    """Return a location that allows importing the model's function, which was approved when it was read."""
+    """Return a ConfigLocation that permits importing the model's builder function.
+
+    The user already allowed this import when the configuration was loaded.
+    """
     return ConfigLocation("configuration", "model", allow_code=((model.function or "").partition(":")[0],))
 
 

@@ -1,4 +1,4 @@
-"""Flattening a fit's hyperparameters to dotted keys, so that a checkpoint's can be compared with a new run's."""
+"""Flatten hyperparameters to dotted keys, to compare a checkpoint's configuration with the current one."""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ class WorkerTimeline:
         self._recent: list[_Snapshot] = []
 
     def sample(self, table: WorkerUsage | None, now: float) -> None:
-        """Take a snapshot if one is due. A new `table` means the workers restarted, which resets the timeline."""
+        """Record the workers' resource usage if a snapshot is due. The timeline resets when workers restart."""
         if table is None or (table is self._table and now < self._recent[-1].time + MIN_INTERVAL_S):
             return
         if table is not self._table:
@@ -87,7 +87,7 @@ class WorkerTimeline:
 
 
 def split_time(spent: Array) -> dict[str, list[float]]:
-    """Split usage (ranks, fields) into per-rank seconds of "data", "compute", "communication" and "waiting".
+    """Split each rank's elapsed seconds into "data", "compute", "communication" and "waiting".
 
     Communication is the shortest time that any training rank was blocked on its peers. Any excess counts as waiting.
     """

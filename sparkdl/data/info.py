@@ -71,13 +71,13 @@ class DataInfo:
 
     @property
     def encoders(self) -> dict[str, Encoder]:
-        """The pretrained encoder of each column that has one. The weights of a tuned encoder are in the model."""
+        """The pretrained encoders by column name. A fine-tuned encoder's weights are in the model's parameters."""
         kinds = self.preprocess.kinds if isinstance(self.preprocess, TableEncoder) else {}
         return {name: k.get_encoder() for name, k in kinds.items() if isinstance(k, PretrainedKind) and k.encoder}
 
     @property
     def max_batch_rows(self) -> int | None:
-        """The most rows to preprocess at once if they hold text, images or sparse vectors, and otherwise None."""
+        """Maximum number of rows to preprocess at once. None if there is no text, image or sparse vector column."""
         return max_batch_rows(self.preprocess.columns) if isinstance(self.preprocess, TableEncoder) else None
 
     @property
@@ -117,7 +117,7 @@ class DataInfo:
         return match_model(packing, self.preprocess)
 
     def train_offset(self, part: int) -> int:
-        """Return the global index of the first training row in shard `part`."""
+        """Return the global index of a shard's first training row. `part` is the shard index."""
         return sum(self.train_counts[:part])
 
     def to_json(self) -> dict[str, Any]:
@@ -168,7 +168,10 @@ class DataInfo:
 
 
 def _parse_target_scale(stored: Any) -> TargetScale | None:
-    """Parse a stored target scale. The flat form of older models did not apply to outputs and is ignored."""
+    """Parse the saved means and standard deviations of the regression targets.
+
+    Older models saved a flat list that was never applied to the outputs, so that format is ignored.
+    """
     return (tuple(stored[0]), tuple(stored[1])) if stored and isinstance(stored[0], list) else None
 
 

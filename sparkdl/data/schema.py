@@ -164,7 +164,10 @@ def check_columns(wanted: Iterable[str], names: Sequence[str]) -> None:
 
 
 def align_packing(packing: PackingSpec, first: PackingSpec) -> PackingSpec:
-    """Adapt a validation packing to the storage types of the training packing `first`, or raise DataError."""
+    """Make the validation data use the training data's storage types. Raise DataError if they are incompatible.
+
+    `packing` describes the validation data, and `first` the training data.
+    """
     features = _align_field(packing.features, first.features)
     if packing.label is None or first.label is None:
         return replace(packing, features=features)
@@ -236,7 +239,7 @@ def _is_array(kinds: list[pa.DataType]) -> bool:
 
 
 def _resolve_tabular(spec: DataSpec, kinds: list[pa.DataType]) -> Field:
-    """Resolve tabular features, which are stored as one fixed-size record per row."""
+    """Choose how to read and store tabular features, which take one fixed-size record per row."""
     array_options = {
         "shape": spec.shape,
         "scale": spec.scale != 1.0,
@@ -260,7 +263,7 @@ def _resolve_tabular(spec: DataSpec, kinds: list[pa.DataType]) -> Field:
 
 
 def _resolve_scalars(spec: DataSpec, kinds: list[pa.DataType]) -> Field:
-    """Resolve numeric scalar columns. Each keeps its own dtype, so nothing is rounded or widened."""
+    """Choose how to store numeric scalar columns. Each keeps its own dtype, so nothing is rounded or widened."""
     n, keep = len(kinds), spec.handle_invalid == "keep"
     if spec.shape is not None and math.prod(spec.shape) != n:
         raise DataError(
@@ -277,7 +280,7 @@ def _resolve_scalars(spec: DataSpec, kinds: list[pa.DataType]) -> Field:
 
 
 def _resolve_array(columns: tuple[str, ...], kind: pa.DataType, shape: Shape | None, training: str) -> Field:
-    """Resolve a column of lists, nested lists or vectors. `training` is the training dtype."""
+    """Choose the storage dtype and shape of a list or vector column. `training` is the training dtype."""
     if is_vector(kind):
         return Field(columns, "vector", training, shape)
     depth, element = 0, kind
@@ -309,7 +312,7 @@ def _max_float(dtype: str) -> float:
 
 
 def _resolve_targets(spec: DataSpec, schema: pa.Schema) -> Field:
-    """Resolve one label column, several label columns, or a column of tag lists."""
+    """Choose how to read and store the targets: one column, several columns, or a list column for multi-label."""
     names = spec.label_columns
     kinds = [logical_type(schema.field(name).type) for name in names]
     if spec.tags:

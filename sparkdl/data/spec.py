@@ -22,7 +22,10 @@ TARGETS = {"classification": "classes", "regression": "values"}
 
 
 class _DerivedTask(str):
-    """A `task` that was derived from `target`. The type lets `dataclasses.replace` change either of the two."""
+    """Marks a `DataSpec.task` value as derived from the older `target` argument, not set by the user.
+
+    This lets `dataclasses.replace` change either argument.
+    """
 
 
 @dataclass(frozen=True)
@@ -160,7 +163,7 @@ class DataSpec:
                 raise ConfigError(f"data.{name} must be the name of one column; got a {type(value).__name__}.")
 
     def _coerce_targets(self) -> None:
-        """Validate `label` and `tags`. A list of one label column becomes its name."""
+        """Validate the label columns and the multi-label classes (`tags`). Unwrap a one-element list of columns."""
         label: object = self.label
         if not isinstance(label, str | None):
             names = _to_tuple(label)
@@ -205,7 +208,9 @@ class DataSpec:
                 raise ConfigError(f"column {name!r} is both a feature and the label. Remove it from data.features.")
         for name in self.text:
             if name not in (*self.label_columns, *self.key, *self.features):
-                raise ConfigError(f"data.text names {name!r}, which is not a feature, label or key.")
+                raise ConfigError(
+                    f"data.text names {name!r}, which is not a feature, label or key. Remove it from data.text."
+                )
         for name in self.columns:
             if name not in self.features:
                 raise ConfigError(

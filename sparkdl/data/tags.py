@@ -23,7 +23,10 @@ log = logging.getLogger(__name__)
 
 
 def encode_tags(batch: pa.RecordBatch, name: str, tags: Sequence[int | str], problems: InvalidRows) -> Array:
-    """Convert a list column to indicators (N, len(tags)). Unknown tags are ignored, and a null list is invalid."""
+    """Convert a column of label lists to a multi-hot matrix (N, len(tags)).
+
+    `tags` lists the known labels. Other labels are ignored, and a null list makes its row invalid.
+    """
     lists, known = column(batch, name), pa.array(tags)
     problems.add(name, "null", np.flatnonzero(null_mask(lists)), "null")
     values = lists.flatten().cast(known.type)
@@ -37,7 +40,7 @@ def encode_tags(batch: pa.RecordBatch, name: str, tags: Sequence[int | str], pro
 
 
 def keep_tags(spec: DataSpec, trained: DataSpec) -> DataSpec:
-    """Return `spec` with the tags of the model being fine-tuned, so that each output keeps its meaning."""
+    """Copy the initial model's multi-label classes into the data spec, so that fine-tuning keeps their order."""
     if not (spec.tags and trained.tags):
         return spec
     new = [tag for tag in spec.tags if tag not in trained.tags]

@@ -137,7 +137,10 @@ class WorkerSteps(Steps):
         return None
 
     def counts_own_skips(self) -> bool:
-        """Return whether this rank's skipped updates add to the total. Of ranks that skip together, one counts."""
+        """Return whether this rank contributes to the global count of skipped non-finite updates.
+
+        When several ranks skip the same update, only one of them reports it.
+        """
         return self.context.comm.rank == 0
 
     def totals(self, sums: Array) -> Array:
@@ -178,7 +181,7 @@ class WorkerSteps(Steps):
 
 
 class PeerMode(Protocol):
-    """The part of a strategy that the ranks use."""
+    """The interface that worker processes need from a strategy: creating their training step."""
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
         """Create the training step implementation for one rank. All ranks call this together."""

@@ -38,7 +38,7 @@ def send_survivor_state(link: Link, run: TrainState, arrays: Mapping[str, Array]
 
 @dataclass(frozen=True)
 class SurvivorStates:
-    """Counters and arrays, by rank, of the survivors among `size` ranks. All belong to the same epoch."""
+    """The progress counters and arrays of the ranks that survived a failure, all from the same epoch."""
 
     size: int
     counters: Mapping[int, Mapping[str, Any]]
@@ -48,7 +48,10 @@ class SurvivorStates:
     def of(
         cls, found: Mapping[int, Message], run: TrainState, size: int, steps_per_epoch: int
     ) -> SurvivorStates | None:
-        """Parse the survivors' messages. Return None if there are none or one is not in the driver's epoch."""
+        """Parse the state messages of the ranks that survived a failure.
+
+        Return None if there are no messages, or if any rank is in a different epoch than the driver.
+        """
         counters = {rank: message.data["run"] for rank, message in found.items()}
         current = [c for c in counters.values() if c["epoch"] == run.epoch and c["step_in_epoch"] <= steps_per_epoch]
         if not current or len(current) < len(counters):
@@ -68,7 +71,10 @@ class SurvivorStates:
         run.epoch_metrics = np.sum([arrays[METRIC_SUMS] for arrays in self.arrays.values()], axis=0)
 
     def rows(self, name: str, lost: float = 1.0) -> Array:
-        """Stack one array of all ranks to (size, ...), using `lost` times the survivors' mean for lost ranks."""
+        """Stack the named array of all ranks into shape (size, ...).
+
+        A failed rank's entry is the mean of the surviving ranks, multiplied by the factor `lost`.
+        """
         known = {rank: arrays[name] for rank, arrays in self.arrays.items()}
         sample = next(iter(known.values()))
         mean = (lost * np.mean(list(known.values()), axis=0)).astype(sample.dtype)

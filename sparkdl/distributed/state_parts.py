@@ -35,7 +35,7 @@ def is_partitioned(name: str) -> bool:
 
 
 class ParameterSlice(NamedTuple):
-    """The index `at` into a parameter, which is first reshaped to `shape` if that is given."""
+    """A slice of a parameter tensor: `tensor[at]`, or `tensor.reshape(shape)[at]` if a shape is given."""
 
     at: tuple[Any, ...]
     shape: tuple[int, ...] | None = None
@@ -141,7 +141,9 @@ class PartCollector:
         self._state: Report | None = None
 
     def take(self, report: Report) -> Report | None:
-        """Buffer state reports and return the assembled one when complete, else None. Other reports pass through.
+        """Collect one rank's part of the training state. Return the full report once complete, otherwise None.
+
+        Reports that carry no training state are returned unchanged.
 
         The assembled report shares its arrays with the run.
         """

@@ -23,7 +23,10 @@ PACKAGES = ("numpy", "pyarrow", "pandas", "safetensors", "tqdm", "threadpoolctl"
 
 
 def inspect_host(numbers: Iterable[int]) -> Iterator[dict[str, Any]]:
-    """Yield one dict with the fields of `checks.Facts`. A probe that fails reports `(error message,)`."""
+    """Yield one dict that describes this host, with the fields of `HostInfo`.
+
+    A field that cannot be measured holds the tuple `(error message,)`.
+    """
     list(numbers)  # Spark discards a Python worker that leaves input unread
     yield {
         "host": socket.gethostname(),

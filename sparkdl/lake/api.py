@@ -26,7 +26,7 @@ def retrain(
     force: bool = False,
     from_scratch: bool = False,
 ) -> RetrainResult:
-    """Fine-tune the production version on the lake's new partitions, and promote the result if it passes.
+    """Fine-tune the production model on new data partitions, and promote the result if it passes evaluation.
 
     A failed run leaves the registry unchanged, apart from its run record.
 

@@ -118,7 +118,7 @@ class DeltaOutput:
 
     @property
     def _app_version(self) -> int:
-        """A 63-bit hash of `source`. Delta keeps the last such number for each application id."""
+        """The Delta transaction version that makes the write idempotent: a 63-bit hash of `source`."""
         return int.from_bytes(blake2b(self.source.encode(), digest_size=8).digest(), "big") >> 1
 
     @property
@@ -236,7 +236,7 @@ def _list_invariants(fields: Sequence[Field], parent: str = "") -> Iterator[str]
 
 
 def _merge_fields(path: str, old: list[Field], new: list[Field]) -> list[Field]:
-    """Append new columns to the table's own, so that other partitions keep the columns that these rows lack."""
+    """Merge the new rows' schema into the Delta table's: keep all existing columns and append new ones."""
     types = {column["name"]: _format_type(column) for column in old}
     for name, new_type in ((column["name"], _format_type(column)) for column in new):
         if types.get(name, new_type) != new_type:

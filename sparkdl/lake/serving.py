@@ -142,7 +142,7 @@ def score_partition(
 
 
 def _restore_lake_config(stored: Mapping[str, Any], path: str | None, overrides: Mapping[str, str]) -> LakeConfig:
-    """Rebuild a version's `[lake]` section without its masked options, so that the environment supplies them."""
+    """Rebuild a model version's `[lake]` configuration. Redacted credentials must come from the environment."""
     options = {**stored.get("options", {}), **overrides}
     if masked := [name for name, value in options.items() if is_masked(value)]:
         log.warning("The registry does not store %s; using credentials from the environment", ", ".join(masked))

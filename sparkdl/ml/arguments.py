@@ -38,7 +38,7 @@ LBFGS_ITERATIONS = 100  # MLlib's default for maxIter
 
 
 def match_param_columns(params: Params, df: DataFrame) -> DataFrame:
-    """Respell columns that differ from the params only in case, unless `spark.sql.caseSensitive` is set."""
+    """Rename DataFrame columns to the letter case used in the params, unless Spark is case-sensitive."""
     values = get_param_values(params)
     wanted = list_feature_columns(params)
     for columns in (values.get(name, ()) for name in COLUMN_PARAMS.values()):
@@ -98,7 +98,10 @@ def open_initial_model(model: Any) -> Iterator[str | None]:
 
 
 def _choose_strategy(values: Mapping[str, Any]) -> Any:
-    """Apply `solver` and `tol`. As in MLlib, `layers` defaults to L-BFGS, unless a minibatch param is set."""
+    """Choose the training strategy from the `solver` and `tol` params.
+
+    As in MLlib, a network defined by `layers` uses L-BFGS by default, unless a minibatch param is set.
+    """
     strategy = values.get("strategy")
     minibatch_params = [name for name in ("optimizer", "schedule", "batchSize") if name in values]
     if strategy is not None and not isinstance(strategy, LBFGS):

@@ -161,7 +161,7 @@ class NeuralNetworkClassifier(NetworkEstimator, _ClassifierParams, Probabilistic
         return self._set(**{name: value for name, value in params.items() if value is not None})
 
     def create_model(self) -> tuple[NeuralNetworkClassificationModel, None]:
-        """Return an empty classification model, and None because the network chooses the default loss."""
+        """Return an unfitted classification model and the default loss, which is None so that the network decides."""
         return NeuralNetworkClassificationModel(), None
 
 

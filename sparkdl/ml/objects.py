@@ -48,7 +48,10 @@ def converter(name: str) -> Callable[[Any], Any]:
 
 
 def as_object(name: str, value: Any) -> Any:
-    """Build the object that the value of the param `name` represents. Raise ValueError or TypeError if invalid."""
+    """Convert a Spark ML param's value to its sparkdl object, such as an optimizer.
+
+    Raise ValueError or TypeError if the value is invalid.
+    """
     where = ConfigLocation(SOURCE, name, python=True)
     where.check_depth(value)
     if name in DICT_PARAMS:
@@ -83,7 +86,7 @@ def _dump_param(name: str, value: Any) -> Any:
 
 
 def _normalize_dict(value: Any, cls: type, excluded: tuple[str, ...], where: ConfigLocation) -> dict[str, Any]:
-    """Validate a dict of some of the keys of `cls`, and convert its values to plain data."""
+    """Validate a dict that sets some fields of a dataclass, and convert its values to plain data."""
     if isinstance(value, Training):
         # Compare types too: an explicit epochs=10 must override a preset, unlike the default DefaultInt(10).
         defaults, items = SCHEMA.dump(TrainingConfig()), SCHEMA.dump(TrainingConfig(value)).items()

@@ -256,7 +256,10 @@ def decode_loss(data: Mapping[str, Any], custom: CustomClasses | None = None, *,
 def _build_family(
     built_in: Mapping[str, type], base: type | None, custom: CustomClasses | None, legacy: bool
 ) -> NamedVariants:
-    """Combine built-in classes with a lookup of custom subclasses of `base` (None also allows initializers)."""
+    """Build the registry that maps stored class names to built-in and custom classes.
+
+    Custom classes must derive from `base`. If `base` is None, layers, losses and initializers are all allowed.
+    """
     supplied = dict(custom) if isinstance(custom, Mapping) else {config_name_of(cls): cls for cls in custom or ()}
     classes = {kind: cls for kind, cls in built_in.items() if not legacy or kind in LEGACY_KINDS}
 
@@ -282,7 +285,10 @@ def _build_family(
 
 
 def _list_candidates(module: str, qualname: str) -> list[type]:
-    """List the defined classes that a stored name may refer to: the exact match, then namesakes, newest first."""
+    """List the classes in this process that a stored class name may refer to.
+
+    The exact match comes first. Other classes with the same name follow, most recently defined first.
+    """
     exact: Any = sys.modules.get(module)
     for part in qualname.split("."):
         exact = getattr(exact, part, None)

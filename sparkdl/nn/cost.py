@@ -55,5 +55,5 @@ def reduction_depth(n: int) -> int:
 
 
 def dot_product_cost(outputs: int, terms: int, bias: bool) -> Cost:
-    """Return the arithmetic cost of `outputs` dot products of length `terms`, with an optional bias."""
+    """Estimate the cost of a set of dot products. `outputs` is their number and `terms` their length."""
     return Cost(outputs * terms, outputs * (2 * terms - (not bias)), 1 + reduction_depth(terms + bias))

@@ -39,14 +39,14 @@ class LazyAccumulator:
         self.array, self.empty = array, True
 
     def settled(self) -> Array:
-        """Return the array, zeroing it if nothing has been added yet."""
+        """Return the gradient array, zeroing it first if no gradient has been added yet."""
         if self.empty:
             self.array[...] = 0
             self.empty = False
         return self.array
 
     def filled(self) -> Array:
-        """Return the array without zeroing it. The caller must overwrite all of it."""
+        """Return the gradient array without zeroing it. The caller must overwrite every element."""
         self.empty = False
         return self.array
 
@@ -98,7 +98,7 @@ class Gradients(MutableMapping[str, Any]):
 
 
 def wrap_accumulators(g: Mapping[str, Any]) -> Gradients:
-    """Wrap nested uninitialized arrays as gradient accumulators."""
+    """Wrap a nested dict of uninitialized gradient arrays, so that each array is zeroed on first use."""
     return Gradients(g)
 
 
@@ -113,7 +113,7 @@ def zero_untouched(g: Grads) -> None:
 
 
 def get_accumulator(g: Grads, name: str) -> Any:
-    """Return the accumulator of `g[name]` for `add` or `add_product`, without zeroing it."""
+    """Return a parameter's gradient accumulator without zeroing it, so that the first term can overwrite it."""
     return g.places[name] if isinstance(g, Gradients) else _wrap_accumulator(g[name], fresh=False)
 
 

@@ -180,7 +180,7 @@ class RandomNormal:
         return self.rows(rng, 0, shape)
 
     def rows(self, rng: np.random.Generator, start: int, shape: Shape) -> Array:
-        """Draw a chunk of rows with the given shape. The distribution does not depend on `start`."""
+        """Draw initial values for some rows of a large parameter. The first row's index, `start`, is ignored."""
         return self.std * rng.standard_normal(shape)
 
 
@@ -203,7 +203,10 @@ class MemberUniform:
 
 @dataclass(frozen=True)
 class PerBlock:
-    """Initializer for `parts` concatenated matrices, drawn separately so that each has its own fan-out."""
+    """Initializer for a weight made of concatenated blocks, such as LSTM gates.
+
+    `parts` is the number of blocks. Each block is drawn separately, with its own fan-out.
+    """
 
     init: Initializer
     parts: int

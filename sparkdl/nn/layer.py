@@ -79,10 +79,10 @@ class TensorParallelOps(Protocol):
         """Reduce-scatter: sum `terms` (N, ...) over workers and return the local rows. Overwrites `terms`."""
 
     def to_rows(self, y: Array, width: int) -> Array:
-        """Redistribute from feature shards (N, ..., k) to row shards (n, ..., width)."""
+        """Convert activations from sharded by feature (N, ..., k) to sharded by sample (n, ..., width)."""
 
     def to_slices(self, y: Array) -> Array:
-        """Redistribute from row shards (n, ..., K) to feature shards (N, ..., k)."""
+        """Convert activations from sharded by sample (n, ..., K) to sharded by feature (N, ..., k)."""
 
 
 @dataclass(frozen=True)
@@ -226,7 +226,10 @@ class Layer(ABC):
 
 
 def check_complete(cls: type, base: type, constants: tuple[str, ...] = ()) -> None:
-    """Raise TypeError if `cls` lacks abstract methods of `base` or any of the class attributes `constants`."""
+    """Raise TypeError if a subclass lacks an abstract method or a required class attribute.
+
+    `constants` lists the names of the required attributes.
+    """
     lacking = [f"{name} = ..." for name in constants if not hasattr(cls, name)]
     lacking += [
         f"def {name}({', '.join(inspect.signature(getattr(base, name)).parameters)})"

@@ -95,7 +95,7 @@ class Layout:
         self._specs = dict(ordered)
 
     def resized(self, rows: Mapping[str, int]) -> Layout:
-        """Return a layout in which the parameters named in `rows` have the given number of rows."""
+        """Return a layout with resized parameters. `rows` maps a parameter's name to its new row count."""
         specs = {
             name: spec._replace(shape=(rows[name], *spec.shape[1:])) if name in rows else spec
             for name, spec in self._specs.items()
@@ -133,7 +133,7 @@ class Layout:
 
 
 class _ParamTree(dict[str, Any]):
-    """The parameters of a layer, and which of them are constants."""
+    """A nested dict of a layer's parameters that also records which parameters are frozen."""
 
     constants: frozenset[str] = frozenset()
 

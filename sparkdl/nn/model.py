@@ -97,7 +97,7 @@ class Model:
         return self.net.out_shape(self.in_shape)
 
     def with_embedding_rows(self, rows: Mapping[str, int]) -> Model:
-        """Return a copy whose embedding tables named in `rows` have the given row counts, for sparse updates."""
+        """Return a copy with resized embedding tables, for sparse updates. `rows` maps table names to row counts."""
         model = copy.copy(self)
         vars(model)["layout"] = self.layout.resized(rows)  # the other cached properties stay valid
         return model
@@ -206,4 +206,4 @@ class Model:
         # Checked here because some layers, such as Flatten, would take any shape.
         if x.shape[1:] != self.in_shape:
             expected = ", ".join(["N", *map(str, self.in_shape)])
-            raise InvalidValueError(f"The model takes x of shape ({expected}); got {x.shape}. Reshape it?")
+            raise InvalidValueError(f"The model takes x of shape ({expected}); got {x.shape}. Reshape x to match.")

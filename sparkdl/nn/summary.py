@@ -98,7 +98,7 @@ def _build_row(child: Child, indent: str, cost: bool, shared: bool = False) -> R
 
 
 def _list_counts(cost: Cost, detailed: bool) -> list[int]:
-    """Return the values of the numeric columns for one row."""
+    """Return the numbers, such as parameters and multiply-adds, for one layer's row of the summary table."""
     numbers = [cost.parameters, cost.madds]
     if detailed:
         numbers += [cost.work, cost.depth, ITEM_BYTES * cost.moved, ITEM_BYTES * cost.parameters]

@@ -82,7 +82,7 @@ def log1pexp(x: Array) -> Array:
 
 
 def softplus_grad(y: Array, dy: Array) -> Array:
-    """Compute the gradient dx = dy (1 - e^-y), the sigmoid of x where y = log(1 + e^x)."""
+    """Compute the softplus gradient from the forward output y: dx = dy (1 - e^-y), which equals dy sigmoid(x)."""
     dx: Array = dy * -np.expm1(-y)
     return dx
 

@@ -145,7 +145,7 @@ def choose(wish: str, problem: ConvProblem) -> Algorithm:
 
 
 def choose_name(wish: str, problem: ConvProblem) -> str:
-    """Return the name of the convolution algorithm that `choose` selects."""
+    """Select the convolution algorithm for the given shapes, and return its name."""
     name = _preferred if wish == "auto" else wish
     if name == "tuned":
         name = tune(problem, _strict, enabled(problem.dtype))

@@ -89,7 +89,7 @@ def conv2d_grad_data(dy: Array, W: Array, size: Pair, win: Window, groups: int =
 
 
 def _prefers_row2im(out: Shape, filters: Shape, size: Pair, win: Window) -> bool:
-    """Return whether computing dx by row2im moves fewer elements than computing it as a convolution."""
+    """Return whether the input gradient takes less memory traffic by scatter-add (row2im) than by convolution."""
     n, c, f = 1 if is_batch_invariant() else max(1, out[0]), filters[2], filters[3]
     gathered = math.prod(size) // math.prod(win.stride) * f + 2 * c * f // n  # includes flipping the filters
     return win.kernel != (1, 1) and min(map(min, win.pads)) >= 0 and out[1] * out[2] * c < gathered

@@ -103,7 +103,7 @@ def _output_grid(inputs: Array, out: Shape, win: Window) -> Shape:
 
 
 def _iter_tap_inputs(inputs: Array, out: Shape, win: Window) -> Iterator[Array]:
-    """Yield the shifted input pixels (T, C) that each filter tap multiplies."""
+    """For each kernel position, yield the shifted input pixels (T, C) that its weights multiply."""
     (kh, kw), (sh, sw), (dh, dw) = win.kernel, win.stride, win.dilation
     flat, width = inputs.reshape(-1, inputs.shape[3]), inputs.shape[2]
     count = len(flat) - (kh - 1) * dh * width - (kw - 1) * dw

@@ -56,7 +56,10 @@ class Int8Matrix:
 
     @classmethod
     def of(cls, w: Array, scale: Array) -> Self:
-        """Pack int8 weights w (K, M) with scales (M,). Requantize older models whose sums would overflow."""
+        """Build a matrix from int8 weights w (K, M) and their per-column scales (M,).
+
+        Weights from older models are requantized if they would overflow the kernel's 16-bit accumulators.
+        """
         if (_largest_sums(w.astype(scale.dtype)) > LARGEST_SUM).any():
             return cls.quantize(w * scale)
         strips = _pad_to_tiles(w).reshape(-1, 4, -(-w.shape[1] // COLUMNS), COLUMNS).transpose(2, 0, 3, 1)

@@ -132,14 +132,14 @@ def widen_rows(x: Array) -> Array:
 
 
 def tile_channels(v: Array, wide: Array) -> Array:
-    """Repeat a per-channel vector (C,) to the row length and dtype of `wide` (..., r C)."""
+    """Repeat a per-channel vector (C,) r times, to match the dtype and shape of rows of r pixels (..., r C)."""
     row = np.empty((wide.shape[-1] // len(v), len(v)), wide.dtype)
     row[...] = v  # three times faster than np.tile, which matters for small layers
     return row.reshape(-1)
 
 
 def sum_per_channel(rows: Array, c: int) -> Array:
-    """Reduce widened rows (..., r C) to per-channel sums (..., C)."""
+    """Sum rows that hold r pixels each (..., r C) over their pixels, giving (..., C)."""
     total: Array = rows.reshape(*rows.shape[:-1], -1, c).sum(axis=-2)
     return total
 

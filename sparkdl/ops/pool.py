@@ -99,7 +99,10 @@ def avg_pool_grad(dy: Array, size: Pair, win: Window, counts: Array) -> Array:
 
 
 def coverage(size: Pair, win: Window, margin: Pads = ((0, 0), (0, 0))) -> Array:
-    """Count the elements of each window (OH, OW) that fall inside an input of `size`, extended by `margin`."""
+    """Count the input pixels in each pooling window, giving the divisors (OH, OW) for average pooling.
+
+    `size` is the input's (H, W). `margin` is the padding that also counts as input.
+    """
     axes = zip(size, win.out_size(size), win.kernel, win.stride, win.dilation, win.pads, margin, strict=True)
     rows, cols = (_axis_coverage(*axis) for axis in axes)
     return np.multiply.outer(rows, cols)

@@ -211,7 +211,10 @@ def _split_gates(a: Array, units: int) -> list[Array]:
 
 
 def _lstm_gate_derivatives(gates: Array, c: Array, squashed: Array, out: Array) -> None:
-    """Write the derivatives of h (for gate o) and c (for i, f, g) by each pre-activation to `out` (N, 4 H)."""
+    """Write the derivatives with respect to the LSTM gates' pre-activations to `out` (N, 4 H).
+
+    The output gate gets the derivative of the hidden state h. The other gates get the derivative of the cell state c.
+    """
     units = squashed.shape[1]
     _, i, _, g = _split_gates(gates, units)
     sigmoids = out[:, : 3 * units]

@@ -158,7 +158,7 @@ def windows(seen: Array, win: Window) -> Array:
 
 
 def taps(size: Pair, out_size: Pair, win: Window) -> Iterator[Tap]:
-    """Yield a `Tap` for each position in the window, such that y[:, tap.out] reads x[:, tap.inside]."""
+    """For each kernel position, yield the matching output and input slices: y[:, tap.out] reads x[:, tap.inside]."""
     axes = zip(size, out_size, win.kernel, win.stride, win.dilation, win.pads, strict=True)
     rows, cols = ([_valid_slices(n, out, i * d - p[0], s) for i in range(k)] for n, out, k, s, d, p in axes)
     for i, (row_out, row_in) in enumerate(rows):
@@ -167,7 +167,10 @@ def taps(size: Pair, out_size: Pair, win: Window) -> Iterator[Tap]:
 
 
 def _valid_slices(size: int, out: int, offset: int, stride: int) -> tuple[slice, slice]:
-    """Return slices of the outputs h, and of their inputs h * stride + offset, for which the input is in range."""
+    """Return the matching output and input slices along one axis, leaving out positions in the padding.
+
+    Output h reads input h * stride + offset.
+    """
     first = min(max(0, -(offset // stride)), out)
     count = max(0, min(out, (size - 1 - offset) // stride + 1) - first)
     start = first * stride + offset

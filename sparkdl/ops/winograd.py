@@ -125,7 +125,10 @@ def _filter_grad_in_chunks(V: Array, dM: Array, matrix: Array) -> Array:
 
 
 def _convolve(x: Array, filters: Callable[[slice], Array], size: Pair, pads: Pads, b: Array, m: int) -> Array:
-    """Convolve x (N, H, W, C) to (N, *size, F). `filters(channels)` returns those filters, transformed."""
+    """Run a Winograd convolution from x (N, H, W, C) to (N, *size, F).
+
+    `filters` is a function that returns the Winograd-transformed filters for a slice of channels.
+    """
     c, f = x.shape[3], len(b)
     y = np.empty((len(x), *size, f), b.dtype)
     planes, win = _TileBuffers(y.shape, m, b.dtype, (c, f)), Window((3, 3), pads=pads)

@@ -14,7 +14,7 @@ __all__ = ["ClusterConditions", "assume_conditions"]
 
 
 class ClusterConditions(NamedTuple):
-    """The cluster properties used for simulation. Fields from `slots` on are set only if measured.
+    """The cluster properties used for simulation, either measured or taken from the configuration.
 
     Attributes:
         step: Maps a worker's batch size to its compute time.

@@ -58,7 +58,7 @@ class StepTime(NamedTuple):
     layers: Mapping[str, float] = {}  # never mutated
 
     def capped_at(self, seconds: float) -> StepTime:
-        """Return a copy with the gradient time, and the layer times in proportion, capped at `seconds`."""
+        """Return a copy whose gradient time is at most `seconds`, with the layer times scaled to match."""
         share = min(1.0, seconds / self.gradient_s) if self.gradient_s else 1.0
         return StepTime(share * self.gradient_s, self.update_s, {name: share * s for name, s in self.layers.items()})
 
@@ -206,6 +206,6 @@ class _RandomRows(ShardReader):
         self._y = rng.integers(0, shape[-1], (rows, *shape[:-1])) if classes else rng.random((rows, *shape))
 
     def train_batch(self, index: Array, change: Callable[[Array], Array] | None = None) -> Batch:
-        """Return the features and targets at `index`, after the optional augmentation `change`."""
+        """Return the features and targets of the given rows. `change` is an optional augmentation function."""
         x = self._x.take(index, axis=0)
         return x if change is None else change(x), self._y.take(index, axis=0), None

@@ -273,7 +273,9 @@ def _supported_strategies(configured: Strategy, task: FitSpec) -> dict[str, Stra
 
 
 def _worker_counts(task: FitSpec, requested: Sequence[int], slots: int) -> list[int]:
-    """Return the worker counts to simulate: 1 plus the requested ones, or else powers of two and the slot count.
+    """Choose the worker counts to simulate, always including 1.
+
+    Unless counts are requested, use the powers of two and the number of task slots.
 
     Counts above the batch size or the number of virtual workers are dropped.
     """

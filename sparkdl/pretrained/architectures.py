@@ -40,7 +40,7 @@ VIT_BLOCK = BERT_BLOCK | {
 
 
 class TensorLink(NamedTuple):
-    """How a parameter is made from transformers tensors: concatenate `sources`, then transpose by `axes`.
+    """The mapping from Hugging Face tensors to one sparkdl parameter: concatenate `sources`, transpose by `axes`.
 
     `shape` is the shape after these two steps, if the parameter itself has another one.
     """
@@ -68,7 +68,7 @@ def _require(config: Config, **supported: Any) -> None:
 
 
 def _read_sizes(config: Config) -> dict[str, Any]:
-    """Read the arguments that all transformers share."""
+    """Read the hyperparameters common to all transformer architectures from a Hugging Face configuration."""
     _require(config, position_embedding_type="absolute", is_decoder=False, qkv_bias=True, pruned_heads={})
     activation = config.get("hidden_act", "gelu")
     return {
@@ -83,7 +83,7 @@ def _read_sizes(config: Config) -> dict[str, Any]:
 
 
 def _link_module(path: str, *modules: str) -> Iterator[TensorLink]:
-    """Link the weight and bias of a dense or normalization layer."""
+    """Map the weight and bias of a dense or normalization layer to their Hugging Face tensor names."""
     weights, biases = (tuple(f"{module}.{name}" for module in modules) for name in ("weight", "bias"))
     if "norm" in path:
         yield from (TensorLink(f"{path}/gamma", weights), TensorLink(f"{path}/beta", biases))
@@ -142,7 +142,7 @@ def _build_resnet(config: Config) -> tuple[nn.Layer, list[TensorLink]]:
     links = list[TensorLink]()
 
     def conv_norm(path: str, at: int, module: str, filters: int, kernel: int, stride: int) -> list[nn.Layer]:
-        """Build and link a convolution and its BatchNorm at position `at` of the Sequential `path`."""
+        """Build a convolution with BatchNorm, and map their parameters to Hugging Face tensor names."""
         norm, source = f"{path}batch_norm_{at + 1}", f"{module}.normalization"
         links.append(TensorLink(f"{path}conv2d_{at}/W", (f"{module}.convolution.weight",), CHANNELS_LAST))
         links.extend(_link_module(norm, source))

@@ -65,7 +65,7 @@ class Encoder:
 
     @property
     def modality(self) -> Literal["text", "image"]:
-        """The kind of value that the encoder takes."""
+        """The encoder's input type: "text" or "image"."""
         return "text" if isinstance(self.processor, Tokenizer) else "image"
 
     @property
@@ -81,7 +81,7 @@ class Encoder:
 
     @property
     def links(self) -> list[TensorLink]:
-        """The correspondence between the network's parameters and the tensors of transformers."""
+        """The mapping from the network's parameters to the tensors of a Hugging Face checkpoint."""
         config, prefix = self.configs[CONFIG], "" if self.modality == "text" else "body/"
         _, links = ARCHITECTURES[config["model_type"]].build(config)
         return [link._replace(parameter=prefix + link.parameter) for link in links]

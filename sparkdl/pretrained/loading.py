@@ -62,7 +62,7 @@ def load(
 
 
 def _load_encoder(source: ModelSource, max_length: int | None, image_size: int | None) -> Encoder:
-    """Check the small files first, so that an unsupported model's weights are not downloaded."""
+    """Load an encoder, validating its configuration first so that unsupported weights are never downloaded."""
     configs = _read_config(source)
     architecture = ARCHITECTURES[configs[CONFIG]["model_type"]]
     body, _ = architecture.build(configs[CONFIG])
@@ -83,7 +83,10 @@ def _load_encoder(source: ModelSource, max_length: int | None, image_size: int |
 
 
 def _normalize_name(name: str, prefix: str) -> str:
-    """Convert a tensor name of timm, of a model with a task head or of the first BERT models to the usual one."""
+    """Convert a checkpoint's tensor name to the standard Hugging Face name for the base model.
+
+    This handles timm models, models with a task head and early BERT checkpoints.
+    """
     name = timm.convert_name(name).removeprefix(prefix)
     return re.sub(r"\.beta$", ".bias", re.sub(r"\.gamma$", ".weight", name))
 
@@ -91,7 +94,7 @@ def _normalize_name(name: str, prefix: str) -> str:
 def _read_config(source: ModelSource) -> dict[str, Any]:
     """Read config.json, check that the architecture is supported, and return the configurations by file name."""
     if (config := source.read_json(CONFIG)) is None:
-        raise InvalidValueError(f"it has no {CONFIG}. Check the model's name or folder")
+        raise InvalidValueError(f"the model has no {CONFIG}. Check the model's name or folder")
     if config.get("architecture") in timm.RESNETS and not config.get("model_args"):
         return dict(zip((CONFIG, PREPROCESSOR), timm.convert_config(config), strict=True))
     if config.get("model_type") not in ARCHITECTURES:
@@ -100,7 +103,9 @@ def _read_config(source: ModelSource) -> dict[str, Any]:
             f"model of type {', '.join(ARCHITECTURES)}, or timm's {', '.join(timm.RESNETS)}"
         )
     if config.get("auto_map"):
-        raise InvalidValueError("it needs its own Python code (auto_map), which is never run. Choose another model")
+        raise InvalidValueError(
+            "the model needs its own Python code (auto_map), which is never run. Choose another model"
+        )
     return {CONFIG: config}
 
 
@@ -150,7 +155,9 @@ def _convert_vocabulary(source: ModelSource, options: dict[str, Any]) -> Any:
     """Build the content of tokenizer.json for an older BERT model that has only vocab.txt."""
     is_wordpiece = re.fullmatch(r"(Distil)?BertTokenizer(Fast)?", options.get("tokenizer_class") or "BertTokenizer")
     if not is_wordpiece or (data := source.read("vocab.txt")) is None:
-        raise InvalidValueError("it has no tokenizer.json. Write one with the tokenizer's save_pretrained method")
+        raise InvalidValueError(
+            "the model has no tokenizer.json. Write one with the tokenizer's save_pretrained method"
+        )
     tokenizer = import_extra("tokenizers").BertWordPieceTokenizer(
         {line.decode(): i for i, line in enumerate(data.splitlines())},
         handle_chinese_chars=options.get("tokenize_chinese_chars", True),
@@ -164,7 +171,7 @@ def _read_image_processor(source: ModelSource, configs: dict[str, Any], image_si
     config, options = configs[CONFIG], configs.get(PREPROCESSOR) or source.read_json(PREPROCESSOR)
     if options is None:
         raise InvalidValueError(
-            f"it has no {PREPROCESSOR}. Write one with the image processor's save_pretrained method"
+            f"the model has no {PREPROCESSOR}. Write one with the image processor's save_pretrained method"
         )
     if options.get("do_center_crop"):
         raise InvalidValueError(f"do_center_crop in {PREPROCESSOR} is not supported")

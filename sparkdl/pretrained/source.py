@@ -116,7 +116,7 @@ class ModelSource:
 
     @cached_property
     def _listing(self) -> dict[str, Any]:
-        """The commit and its file names. They are cached, so that a model that was loaded once also loads offline.
+        """The model's Hub commit and file names, cached so that a model loaded once also loads offline.
 
         A failed download cannot tell that a file is absent, since mirrors of the Hub answer in different ways.
         """

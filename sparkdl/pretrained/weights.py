@@ -19,7 +19,10 @@ __all__ = ["from_transformers", "merge_adapters", "to_transformers"]
 def from_transformers(
     tensors: dict[str, Array], links: Iterable[TensorLink], specs: Mapping[str, ParamSpec]
 ) -> dict[str, Array]:
-    """Build the parameters, removing the tensors that they use from `tensors`. Raise ValueError if one is wrong."""
+    """Convert Hugging Face tensors to sparkdl parameters, removing each used tensor from `tensors`.
+
+    Raise ValueError if a tensor is missing or has the wrong shape.
+    """
     weights = {}
     for name, sources, axes, shape in links:
         if missing := [source for source in sources if source not in tensors]:
@@ -35,7 +38,7 @@ def from_transformers(
 
 
 def to_transformers(weights: Mapping[str, Array], links: Iterable[TensorLink]) -> dict[str, Array]:
-    """Convert parameters back to the tensors that `from_transformers` made them from."""
+    """Convert sparkdl parameters to tensors with Hugging Face's names and layouts."""
     tensors = dict[str, Array]()
     for name, sources, axes, shape in links:
         value = weights[name][1:] if name == TOKEN_TABLE else weights[name]

@@ -38,7 +38,7 @@ class Trial(NamedTuple):
 
     @property
     def key(self) -> tuple[int, float]:
-        """The pair (number, share), which identifies one training stage of a trial."""
+        """The pair (trial number, fraction of the total epochs), which identifies one training stage of a trial."""
         return self.number, self.share
 
 
@@ -73,7 +73,7 @@ class SearchProblem:
     work: Callable[[Values], float | None] = field(default=lambda values: 0.0)
 
     def draw(self, number: int) -> Values:
-        """Sample the values of trial `number`. They depend only on the number and the seed.
+        """Sample a trial's hyperparameters. The result depends only on the trial number and the seed.
 
         Args:
             number: Trial number, counted from 0.
@@ -84,7 +84,7 @@ class SearchProblem:
         return self.space.values(number, self.rng(DRAW).random(len(self.space.distributions)).tolist())
 
     def values(self, number: int) -> Values:
-        """Return the values of trial `number`: none for a baseline trial 0, otherwise sampled ones.
+        """Return a trial's sampled hyperparameters, or an empty dict if it is trial 0 and runs the baseline.
 
         Args:
             number: Trial number, counted from 0.
@@ -95,7 +95,7 @@ class SearchProblem:
         return {} if self.as_given and number == 0 else self.draw(number)
 
     def rng(self, *purpose: int) -> np.random.Generator:
-        """Create an independent random generator from the search seed and the integers `purpose`."""
+        """Create a random generator from the search seed. Different `purpose` integers give independent streams."""
         return np.random.default_rng((self.seed, *purpose))
 
 

@@ -84,7 +84,10 @@ class Evolution:
         return Trial(number, self._mutate(problem, parent, rng))
 
     def _create_founder(self, problem: SearchProblem, number: int) -> Values:
-        """Create a member of the initial population: the base network, with 1 to 3 mutations after trial 0."""
+        """Create a member of the initial population.
+
+        Trial 0 is the base network. Later trials apply 1 to 3 mutations to the base network.
+        """
         values: Values = {LAYERS_KEY: problem.layers}
         rng = problem.rng(MUTATION_STREAM, number)
         for _ in range(rng.integers(1, 4) if number else 0):

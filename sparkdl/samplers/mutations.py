@@ -58,7 +58,10 @@ def _resize_layer(layers: list[dict[str, Any]], rng: np.random.Generator) -> lis
 
 
 def _build_field_mutation(kinds: Callable[[Mapping[str, Any]], bool], key: str, values: Sequence[Any]) -> Mutation:
-    """Build a mutation that sets `key` to a different one of `values` in a layer that `kinds` accepts."""
+    """Build a mutation that changes one option of a random layer.
+
+    `kinds` selects the eligible layer types, `key` names the option, and `values` lists its choices.
+    """
 
     def change(layers: list[dict[str, Any]], rng: np.random.Generator) -> list[dict[str, Any]] | None:
         index = _pick([i for i, layer in enumerate(layers) if kinds(layer)], rng)

@@ -42,7 +42,7 @@ class PopulationBased:
         check_fields(self)
 
     def begin(self, problem: SearchProblem) -> NextTrial:
-        """Return the function that schedules the next member's next round."""
+        """Start the search, and return a function that chooses which population member trains next."""
         return partial(self._next_trial, problem)
 
     def _next_trial(
@@ -62,7 +62,7 @@ class PopulationBased:
     def _continue_member(
         self, problem: SearchProblem, number: int, step: int, before: Sequence[Finished]
     ) -> Trial | None:
-        """Create a member's next round, from its own checkpoint or from a better member's."""
+        """Create a population member's next trial, which resumes its own checkpoint or that of a better member."""
         ranked = sort_by_cost(before)
         if not ranked:  # every trial has failed
             return None

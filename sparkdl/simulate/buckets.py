@@ -40,7 +40,10 @@ class BucketedSum:
         compressor: Compressor = Uncompressed(),  # noqa: B008  # frozen
         share: float = 1.0,
     ) -> Self:
-        """Build the allreduce of a fraction `share` of the model. Compression or bucket_bytes = 0 gives one bucket."""
+        """Build a simulated bucketed allreduce. `share` is the fraction of the model to reduce.
+
+        With compression or `bucket_bytes=0`, there is a single bucket.
+        """
         if not isinstance(compressor, Uncompressed):
             return cls(setting.cluster.workers, reduction_steps(setting, algorithm, compressor, share))
         nbytes, tensors = setting.nbytes * share, math.ceil(len(setting.segments) * share)

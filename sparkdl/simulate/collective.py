@@ -79,7 +79,7 @@ class TimedSchedule:
 
     @cached_property
     def sent_bytes(self) -> float:
-        """The mean bytes sent per rank. Rings and very large schedules use the middle rank."""
+        """The mean bytes sent per rank, estimated from one rank for rings and very large schedules."""
         use_middle_rank = self.rotational or self._messages > MAX_SIMULATED_MESSAGES
         plans = [self._plan(self.cluster.workers // 2)] if use_middle_rank else self._plans
         elements = sum(send.stop - send.start for steps in plans for step in steps for send in step.sends)

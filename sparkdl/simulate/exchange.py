@@ -61,7 +61,7 @@ def _build_allgather(setting: SimulationInputs, nbytes: float) -> TimedSchedule:
 
 
 def synchronous_outcome(setting: SimulationInputs, parts: Sequence[CollectiveStep], period: int) -> SimulatedOutcome:
-    """Simulate workers that run the collectives `parts` together after every `period` local steps."""
+    """Simulate synchronous training, in which all workers run the given collectives every `period` steps."""
     size, count = setting.cluster.workers, -(-setting.steps // period)
     clocks, waited = np.zeros(size), 0.0
     for _ in range(count):

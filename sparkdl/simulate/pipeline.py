@@ -63,7 +63,7 @@ class SimulatedPipeline(SimulatedMode):
         return replace(self, microbatches=self.microbatches or max(1, min(self._max_microbatches(workers), fitting)))
 
     def passes(self, workers: int, rows: float) -> ComputePerUpdate:
-        """Describe a worker's compute per update: all of its replica's microbatches, through its model partition."""
+        """Describe one worker's compute per update: it runs every microbatch through its part of the model."""
         parts, count = self._replica_shape(workers)[1], self.for_batch_size(workers, rows).microbatches
         return ComputePerUpdate(rows * parts / count, count / parts, 1 / parts)
 

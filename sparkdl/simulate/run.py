@@ -33,7 +33,7 @@ class Throughput(NamedTuple):
 
 
 class Staleness(NamedTuple):
-    """The number of updates by which a gradient's weights were out of date, or local steps since averaging.
+    """How outdated the weights used for a gradient were, in updates (or in local steps for model averaging).
 
     Attributes:
         mean: The mean over all updates.

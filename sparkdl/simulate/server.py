@@ -226,7 +226,11 @@ class _ServerSimulation:
                 heapq.heappush(self.events, (through, rank, done))
 
     def _send(self, now: float, rank: int, pipe: _SharedLink, other: _SharedLink) -> None:
-        """Start a push or pull. A colocated worker skips its own shard, but loads its server's link in reverse."""
+        """Start a simulated gradient push or weight pull.
+
+        A worker that also hosts a server sends nothing for its own shard, but its traffic competes with that server's
+        traffic in the opposite direction.
+        """
         if rank >= self.hosting:
             pipe.send(now, rank)
             return

@@ -27,7 +27,7 @@ def publish_folder(
     """Write files to a temporary folder, then rename it to `path`.
 
     An existing folder is replaced only once the new one is complete. If the writer crashes between the two renames,
-    `published` finds the old folder, and the next write cleans up. Object stores cannot rename atomically, so readers
+    the old folder stays readable, and the next write cleans up. Object stores cannot rename atomically, so readers
     must verify the contents there.
 
     Args:

@@ -51,7 +51,7 @@ def read_checksummed_json(files: Files, path: str) -> dict[str, Any]:
     try:
         value = json.loads(data)
     except RecursionError as e:
-        raise InvalidValueError(f"{path} is nested too deeply") from e
+        raise InvalidValueError(f"{path} is nested too deeply to be parsed as JSON") from e
     if not isinstance(value, dict):
         raise InvalidValueError(f"{path} must hold a JSON object; it holds a {type(value).__name__}")
     value.pop("crc32", None)

@@ -28,12 +28,12 @@ def unpack(data: bytes) -> dict[str, Array]:
     try:
         tensors: dict[str, Array] = load(data)
     except SafetensorError as e:
-        raise InvalidValueError(f"not the safetensors format ({e})") from e
+        raise InvalidValueError(f"the file's content is not the safetensors format ({e})") from e
     return tensors
 
 
 def read_metadata(data: bytes) -> dict[str, str]:
-    """Return the metadata of valid safetensors bytes. The library reads metadata only from local files."""
+    """Return the string metadata from the header of valid safetensors bytes."""
     header = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])
     return dict(header.get("__metadata__") or {})
 

@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 
 class Setup(NamedTuple):
-    """The choices that compatibility depends on. `optimizer` and `net` are None while they are unknown."""
+    """The strategy and training options to check for conflicts. `optimizer` and `net` are None if not yet known."""
 
     strategy: Any
     training: Training

@@ -60,7 +60,7 @@ class DistBelief(ModelParallel):
 
 
 class _ReplicaSteps(WorkerSteps):
-    """One rank of a model replica, whose gradients go to the server cell of its partition."""
+    """Training steps of a rank that computes one model partition and pushes to that partition's servers."""
 
     def connect(self, division: Partitioning, servers: ParameterServer) -> None:
         """Connect to the adjacent stages and to the parameter servers. Collective."""
@@ -102,7 +102,10 @@ class _ReplicaSteps(WorkerSteps):
             super().close(error)
 
     def _align_replicated(self, params: Array) -> Array:
-        """Use tensor rank 0's copy of the unsharded parameters: each cell may apply pushes in a different order."""
+        """Copy the unsharded parameters from tensor-parallel rank 0 to the other ranks of its group.
+
+        The copies can differ, because each rank's servers may apply gradients in a different order.
+        """
         for span in self._replicated:
             broadcast(self._tensor_group, params[span])
         return params
@@ -122,7 +125,7 @@ class _ReplicaSteps(WorkerSteps):
 
 
 class _BoundedSteps(_ReplicaSteps):
-    """BSP and SSP steps, in which every replica processes the same number of minibatches."""
+    """Synchronous or bounded-staleness steps, in which all replicas process the same number of minibatches."""
 
     def step(self, epoch: int, index: int) -> Step:
         return self._cell.step(self, epoch, index)

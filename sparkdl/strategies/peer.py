@@ -82,10 +82,20 @@ class PeerStrategy(ABC):
         """Return the simulator's model of this strategy on `workers` workers."""
 
     def check(self, task: FitSpec, workers: int) -> None:  # noqa: B027  # an optional hook
-        """Validate the fit before the first launch, raising ConfigError if this strategy cannot run it."""
+        """Validate the fit before the first launch, raising ConfigError if this strategy cannot run it.
+
+        Args:
+            task: The model, data description and hyperparameters of the fit.
+            workers: Number of workers.
+        """
 
     def state_parts(self, task: FitSpec, workers: int) -> StateParts | None:
-        """Return how the training state is partitioned over the workers, or None if each holds all of it."""
+        """Return how the training state is partitioned over the workers, or None if each holds all of it.
+
+        Args:
+            task: The model, data description and hyperparameters of the fit.
+            workers: Number of workers.
+        """
         return None
 
     def recover(self, run: TrainState, survivors: SurvivorStates) -> bool:
@@ -105,7 +115,7 @@ class PeerStrategy(ABC):
         return TreeAggregate()
 
     def describe_fallback_changes(self) -> list[str]:
-        """List the features that affect the trained weights and that tree aggregation does not have."""
+        """List the features whose loss would change the result after a fallback to tree aggregation."""
         return [f"the {type(self).__name__} algorithm and all of its options"]
 
     def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
@@ -248,7 +258,7 @@ class PeerStrategy(ABC):
     def _recover_shards(
         self, failure: Failure, shards: Shards, backend: Backend, stack: ExitStack, task: FitSpec
     ) -> Shards:
-        """Return the shards for the next launch: the same ones repaired, or fewer if slots were lost."""
+        """Prepare the data shards for a restart: rebuild lost shards, or reshard if fewer workers remain."""
         wanted = len(shards.handles)
         slots = _wait_for_slots(backend, wanted)
         if slots < wanted:
@@ -275,7 +285,10 @@ class PeerStrategy(ABC):
         return shards
 
     def _shrink_or_fall_back(self, error: InsufficientSlotsError) -> int:
-        """Return the worker count to use after a partial start, or 0 for tree aggregation. Raise if neither applies."""
+        """Decide how to continue when only some workers got a task slot.
+
+        Return a smaller worker count, or 0 to fall back to tree aggregation. Raise an error if neither is allowed.
+        """
         workers = self.max_workers_for_slots(error.started or 0)
         if (self.min_workers or self.on_insufficient_slots == "run") and workers >= max(1, self.min_workers):
             return workers

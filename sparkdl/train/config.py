@@ -123,7 +123,7 @@ class FitSpec:
             raise ConfigError("training.mixup cannot be combined with distillation from a teacher. Remove mixup.")
         if self.training.augment and len(self.info.shape) != 3:
             raise ConfigError(
-                f"training.augment is for images (H, W, C); samples have shape {self.info.shape}. Set data.shape."
+                f"training.augment requires images (H, W, C); samples have shape {self.info.shape}. Set data.shape."
             )
         if self.training.mixup and isinstance(self.info.shape, Inputs):
             raise ConfigError(

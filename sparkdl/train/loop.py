@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 class Loop:
     """Runs the training loop, on the driver or, for peer-to-peer strategies, on every worker.
 
-    A strategy passes its `Steps` to `fit`. If the steps run remotely, the driver instead enters `watching` and forwards
+    A strategy passes its `Steps` to `fit`. If the steps run remotely, the driver instead enters `fit_context` and sends
     the workers' reports to `step_end`, `epoch_end` and `save`.
 
     An epoch ends with validation, the schedule, the history, the callbacks and the checkpoint, in that order. The
@@ -94,7 +94,7 @@ class Loop:
             self.train(steps)
 
     def train(self, steps: Steps) -> None:
-        """Run the remaining epochs without the setup and teardown of `watching`.
+        """Run the remaining epochs without handling interrupts or calling the callbacks' start and end hooks.
 
         Args:
             steps: The strategy's implementation of training steps and validation.

@@ -143,7 +143,7 @@ class TrainState:
             self.marks.add(rows)
 
     def changed_rows(self) -> EmbeddingRowSelection | None:
-        """Return the embedding rows changed since the marks were cleared, or None if any may have changed."""
+        """Return the embedding rows modified since the last snapshot, or None if they are unknown."""
         return None if self.marks is None else self.marks.changed()
 
     def record_job_usage(

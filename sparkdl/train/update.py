@@ -107,7 +107,10 @@ def apply_update(
 
 
 def check_finite_update(task: FitSpec, run: TrainState, loss: float, norm: float) -> bool:
-    """Return whether loss and gradient norm are finite. If not, raise or count a skip, per `on_nonfinite`."""
+    """Return whether the loss and the gradient norm are finite.
+
+    A non-finite value raises an error or counts as a skipped update, depending on `training.on_nonfinite`.
+    """
     if math.isfinite(loss) and math.isfinite(norm):
         return True
     details = f"step {run.step} (epoch {run.epoch + 1}): loss {loss:g}, gradient norm {norm:g}"

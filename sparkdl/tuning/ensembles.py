@@ -87,7 +87,7 @@ def _unwrap_member_loss(loss: Loss) -> Loss:
 
 
 def _build_rescaling(first: Loss, other: Loss) -> tuple[Layer, ...]:
-    """Return the layers that rescale outputs from the target standardization of `other` to that of `first`."""
+    """Build layers that convert an ensemble member's standardized outputs to the first member's target scale."""
     if isinstance(first, ScaledLoss) and first != other:
         raise ConfigError(
             f"Ensemble members must have equal loss settings; got {first} and {other}. Train them together, by "

@@ -104,7 +104,7 @@ class Journal:
         self._files.write_bytes(posixpath.join(self._folder, SEARCH), encode_checksummed_json(text, nan=True))
 
     def state(self, source: tuple[int, float] | None) -> StateFiles | None:
-        """Read the checkpoint files of the trial stage `source`. Return None if there are none."""
+        """Read a trial's checkpoint files, or return None if there are none. `source` is the trial's key."""
         return None if source is None else self._read_folder(STATES, source)
 
     def save_best(self, trial: Trial, contents: Mapping[str, bytes]) -> None:
@@ -117,7 +117,10 @@ class Journal:
         return self._best_files.get(trial.key) or self._read_folder(BEST, trial.key)
 
     def prune(self, best: Sequence[Trial], over: bool = False) -> None:
-        """Delete the weights of trials that are not in `best` and, if the search is `over`, all checkpoints."""
+        """Delete the saved weights of all but the best trials.
+
+        If `over` is true, the search has finished and all checkpoints are deleted too.
+        """
         folder, names = posixpath.join(self._folder, BEST), {_format_key(trial.key) for trial in best}
         self._best_files = {key: files for key, files in self._best_files.items() if _format_key(key) in names}
         for name in list_folder(self._files, folder):

@@ -88,7 +88,7 @@ class TrialScheduler:
             raise self._error
 
     def ranked(self, *more: TrialRecord) -> list[TrialRecord]:
-        """Rank the journal's records, plus `more`, from best to worst."""
+        """Sort the recorded trial results, and any additional results passed in, from best to worst."""
         return rank_records([*self.journal.records, *more], self._sign)
 
     def _run_slot(self) -> None:
@@ -141,7 +141,10 @@ class TrialScheduler:
             self._on_trial(record)
 
     def _to_finished(self, record: TrialRecord) -> Finished:
-        """Convert a record to a sampler's cost: the last epoch of a partial trial, else the best epoch."""
+        """Convert a trial's record to the result that the sampler minimizes.
+
+        A partly trained trial is scored by its last epoch, and a fully trained trial by its best epoch.
+        """
         value = record.last if record.trial.share < 1 else record.score
         return Finished(record.trial, math.inf if value is None else -self._sign * value)
 

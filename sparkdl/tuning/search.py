@@ -322,7 +322,10 @@ def _serialize_trial(trials: Trials, trial: Trial, outcome: TrialOutcome) -> dic
 
 
 def _build_result(trials: Trials, run: TrialScheduler) -> SearchResult | None:
-    """Build the search result, or None if stopped before any trial finished. Raise TrainingError if all failed."""
+    """Build the search result. Return None if the search stopped before any trial finished.
+
+    Raise TrainingError if all trials failed.
+    """
     records = run.ranked()
     best = [record.trial for record in records[: run.best] if record.score is not None]
     if not best:

@@ -71,7 +71,7 @@ class Trials:
 
     @cached_property
     def as_given(self) -> FitSpec | None:
-        """The baseline training task, or None if the network's builder needs values from the search space."""
+        """The training setup without any searched values, or None if the network cannot be built without them."""
         try:
             return self.task({})
         except TypeError:
@@ -79,7 +79,7 @@ class Trials:
 
     @cached_property
     def given(self) -> dict[str, Any]:
-        """The baseline value of each searched key that has one."""
+        """The base configuration's value for each searched hyperparameter that it defines."""
         if self.as_given is None:
             return {}
         objects, baseline = _collect_sections(self.settings, self.as_given), dict[str, Any]()
@@ -106,7 +106,7 @@ class Trials:
         return self._build_spec(trial_settings), job
 
     def task(self, values: Values) -> FitSpec:
-        """Build the training task for the given values. Raise TypeError if a builder argument is missing."""
+        """Build the training setup for a trial's hyperparameters. Raise TypeError if a model argument is missing."""
         trial_settings = self.settings.with_overrides(values)
         return trial_settings.fit_settings().task(self.info(trial_settings), 1)[0]
 
@@ -124,7 +124,7 @@ class Trials:
         return TrainedModel(task.model, params, task.info, task.metrics.metrics, history, updates=updates)
 
     def problem(self) -> SearchProblem:
-        """Describe the search to the sampler."""
+        """Build the sampler's input: the search space, the seed and a description of the base network."""
         seed, layers = self.settings.training.settings.seed, tuple[Mapping[str, Any], ...]()
         if self.as_given is None:
             return SearchProblem(self.tune.space, seed, as_given=False)
@@ -184,7 +184,7 @@ def _collect_sections(settings: TrialSettings, task: FitSpec) -> dict[str, Any]:
 
 
 def _dump_non_defaults(section: str, value: Any, tried: Collection[str] = ()) -> dict[str, Any]:
-    """Dump a section's object, omitting default values unless their keys are in `tried`."""
+    """Convert a configuration section to plain data, keeping only non-default values and searched keys."""
     defaults = ((f, f.default if f.default_factory is MISSING else f.default_factory()) for f in fields(value))
     at_default = {f.name for f, default in defaults if getattr(value, f.name) == default}
     at_default -= {key.partition(".")[0] for key in tried}

@@ -52,7 +52,7 @@ def export_model(model: Model, params: Array, data: DataInfo, input_dtype: str =
 
 
 def describe_inputs(data: DataInfo, input_dtype: str = "auto") -> dict[str, Any]:
-    """Build the sidecar: each input's dtype and encoding, and the class labels."""
+    """Describe each ONNX input's dtype and encoding, and the class labels, for the companion file."""
     inputs = {name: {"kind": "number", "dtype": dtype} for name, dtype in _choose_dtypes(data, input_dtype).items()}
     if isinstance(data.preprocess, TableEncoder):
         for feature in data.preprocess.features:
@@ -126,7 +126,7 @@ def _cast(w: Writer, x: Value, source: str, target: str) -> Value:
 
 
 def _emit_preprocess(w: Writer, preprocess: Preprocess, dtypes: dict[str, str], shape: Shape) -> Value:
-    """Emit the inputs and scaling of a purely numeric model: one array column, or one column per value."""
+    """Add the ONNX inputs and feature scaling nodes of a model whose features are all numeric."""
     dtype, each = "float64" if "float64" in dtypes.values() else "float32", shape if len(dtypes) == 1 else (1,)
     columns = [_cast(w, w.input(name, each, ELEMENT_TYPES[own]), own, dtype) for name, own in dtypes.items()]
     x = columns[0] if len(columns) == 1 else w.reshape(w.concatenate(columns), shape)
@@ -139,7 +139,7 @@ def _emit_preprocess(w: Writer, preprocess: Preprocess, dtypes: dict[str, str], 
 
 
 def _emit_feature(w: Writer, feature: Feature, dtype: str) -> Value:
-    """Emit a column's input and the equivalent of `Feature.encode`."""
+    """Add the ONNX input of one feature column, and the nodes that preprocess it as in training."""
     name, part = feature.column.name, feature.part
     if isinstance(feature, NumberFeature):
         return _cast(w, _NumericColumn(w, name, (1,), dtype).encode_number(feature), dtype, "float32")
@@ -157,7 +157,7 @@ class _NumericColumn:
         self.missing = self._apply("IsNaN", self.x)
 
     def encode_sequence(self, feature: SequenceFeature) -> Value:
-        """Emit [standardized value, 1] for each step, and [0, 0] for missing steps."""
+        """Emit ONNX nodes that encode each time step as [standardized value, 1], or [0, 0] if missing."""
         present = _cast(self.w, self._apply("Not", self.missing), "bool", self.dtype)
         return self.w.concatenate([self._fill(self._standardize(self.x, feature), 0.0), present])
 
@@ -174,7 +174,7 @@ class _NumericColumn:
         return self._standardize(x, feature) if scale == "standard" else x
 
     def _interpolate(self, x: Value, knots: Array, values: Array) -> Value:
-        """Emit `np.interp(x, knots, values)`. The bin index is the number of inner knots that x has reached."""
+        """Emit ONNX nodes for piecewise linear interpolation, equal to `np.interp(x, knots, values)`."""
         reached = self.w.node("GreaterOrEqual", [x.name, self._add_constant(knots[1:-1])], (len(knots) - 2,))
         count = self.w.node("ReduceSum", [_cast(self.w, reached, "bool", "float32").name, self.w.integers(1)], (1,))
         index = _cast(self.w, count, "float32", "int64")

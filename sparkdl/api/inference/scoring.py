@@ -156,7 +156,7 @@ class Scorer:
 
     @property
     def arrow_schema(self) -> pa.Schema:
-        """Schema of the requested outputs that this model has. Fields are named after the attributes of `Outputs`."""
+        """Arrow schema of the output columns, with fields named after the attributes of `OutputColumns`."""
         types = {"prediction": self._prediction_type}
         if self.probabilistic:
             types |= {"probability": DOUBLE_LIST, "raw": DOUBLE_LIST}
@@ -192,7 +192,10 @@ class Scorer:
         return scored
 
     def score_batches(self, batches: Iterable[pa.RecordBatch], split: bool = True) -> Iterator[pa.StructArray]:
-        """Yield the columns of `arrow_schema` in input order: one array per chunk if `split`, else one per batch."""
+        """Score record batches and yield the output columns in input order.
+
+        With `split=True`, a large input batch may give several smaller results. Otherwise it gives exactly one.
+        """
         schema, pending = self.arrow_schema, []
         for x, valid, ends_batch in self._encode(batches):
             columns = {} if schema.names == ["unseen"] else self._compute_columns(x, valid, schema)
@@ -284,7 +287,11 @@ class Scorer:
         return {name: np.asarray((x[:, at] == UNSEEN).any(axis=1)) for name, at in self.vocabulary_slices.items()}
 
     def _encode(self, batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[Array, Array, bool]]:
-        """For each chunk, yield the network inputs of its valid rows, their mask, and whether it ends a batch."""
+        """Encode the batches in chunks of rows.
+
+        Each item holds the network inputs of the chunk's valid rows, the mask of valid rows, and whether the chunk is
+        the last of its batch.
+        """
         unseen, rows, step = Counter[str](), 0, self.chunk_rows
         for batch in batches:
             packing = self.data.match_columns(resolve(self.data.scoring_spec, batch.schema))
@@ -374,7 +381,7 @@ class Scorer:
 
 
 def log_unseen_categories(counts: dict[str, int], rows: int) -> None:
-    """Log the share of rows with an unseen category in each column, as a warning from UNSEEN_WARNING_SHARE on."""
+    """Log each column's fraction of rows with a category not seen in training. Warn if the fraction is high."""
     if shares := {name: count / rows for name, count in counts.items() if count}:
         log.log(
             logging.WARNING if max(shares.values()) >= UNSEEN_WARNING_SHARE else logging.INFO,
@@ -418,7 +425,7 @@ def _scatter_columns(values: Array, positions: Array, fill: float) -> Array:
 
 
 def _drop_nan_rows(z: Array, valid: Array) -> tuple[Array, Array]:
-    """Remove the rows of `z` that contain NaN, and return them as invalid in a copy of the mask."""
+    """Return the network outputs without rows that contain NaN, and a mask that marks those rows as invalid."""
     keep = ~np.isnan(z).any(axis=tuple(range(1, z.ndim)))
     valid = valid.copy()
     valid[valid] = keep

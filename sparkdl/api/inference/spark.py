@@ -66,7 +66,7 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
 
 
 def count_unseen(df: DataFrame, scorer: Scorer) -> tuple[list[int], int]:
-    """Count the rows with an unseen category in each of `scorer.vocabulary_slices`, and all rows."""
+    """Return the number of rows with an out-of-vocabulary value per categorical feature, and the row count."""
     unseen = F.col(scorer.outputs.unseen)
     sums = [F.count(F.when(F.array_contains(unseen, name), 1)) for name in scorer.vocabulary_slices]
     *counts, rows = transform(df, scorer).agg(*sums, F.count("*")).collect()[0]
@@ -117,7 +117,7 @@ def create_scoring_udf(
 
 
 def _prepare_split_output(spark: SparkSession, scorer: Scorer) -> bool:
-    """Return whether the results of one input batch are too large to return at once, and if so allow splitting them.
+    """Configure Spark to accept UDF results in smaller batches if they are large. Return whether to split.
 
     The columnar UDF operator of recent Spark versions keeps a full input batch's results on the JVM heap, however the
     UDF splits them. It can only be disabled for the whole session, which does not change any query's result.

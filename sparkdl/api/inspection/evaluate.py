@@ -90,7 +90,7 @@ def _report_unseen_labels(trained: LabelMap, extended: LabelMap, excluded: int, 
 
 
 def _reduce_shard(shared: BroadcastRef[tuple[Scorer, ShardReducer]], classes: int, handle: Handle) -> PartialResult:
-    """Return the reducer's sums, followed by the counts of rows, unseen labels and unseen categories per feature."""
+    """Evaluate one data shard. Return its metric sums and its counts of rows, unseen labels and unseen categories."""
     scorer, reducer = shared.value
     reader, counts = ShardReader(handle, scorer.data), np.zeros(2 + len(scorer.vocabulary_slices))
 

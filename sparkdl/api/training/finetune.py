@@ -42,7 +42,7 @@ PROBE_ROWS = 20_000  # most rows whose features the driver collects
 
 
 def complete(net: Layer, info: DataInfo, chosen: FitComponents) -> FitComponents:
-    """If the network has an encoder, fill in the optimizer, schedule and epochs that the user did not specify."""
+    """Fill in fine-tuning defaults for the optimizer, schedule and epochs if the network has a pretrained encoder."""
     encoders = find_encoders(net, info.shape)
     if not encoders:
         return chosen
@@ -71,10 +71,16 @@ def frozen_patterns(net: Layer, in_shape: Shape) -> list[str]:
 
 
 def load_weights(model: Model, params: Array, encoders: Sequence[Encoder]) -> None:
-    """Copy the weights of `encoders`, given in the network's order, into an unfrozen model's `params` in place."""
+    """Copy pretrained encoder weights into the flat parameter vector, in place.
+
+    The encoders must be listed in network order, and the model must not be frozen yet.
+    """
     prefixes, views = find_encoders(model.net, model.in_shape), model.layout.views(params)
     if encoders and len(prefixes) != len(encoders):
-        raise ConfigError(f"{len(encoders)} columns are fine-tuned, but the network has {len(prefixes)} encoders.")
+        raise ConfigError(
+            "The network must have one encoder per fine-tuned column. "
+            f"{len(encoders)} columns are fine-tuned, but the network has {len(prefixes)} encoders."
+        )
     for prefix, encoder in zip(prefixes, encoders, strict=False):
         for name, value in encoder.weights.items():
             views[prefix + name][...] = value
@@ -104,7 +110,7 @@ def _choose_lr(encoder: Layer) -> float:
 
 
 def _extract_features(shared: BroadcastRef[tuple[Model, Array, DataInfo]], handle: Handle) -> list[tuple[Array, ...]]:
-    """Return batches of features, targets and weights for every k-th training row, whichever shard it is in."""
+    """Compute the output layer's inputs for a sample of one shard's rows, with their targets and sample weights."""
     model, params, info = shared.value
     stride, offset = math.ceil(info.train_rows / PROBE_ROWS), info.train_offset(handle.part)
     batches = list[tuple[Array, ...]]()

@@ -230,7 +230,7 @@ def _report_stop(model: TrainedModel, run: TrainState, plan: CheckpointPlan | No
 
 
 def _plan_refinement(config: FitSettings, given: DataSpec, plan: CheckpointPlan | None, infer: bool) -> Refine:
-    """Return the function that adapts the spec to text columns. `given` is the user's own spec."""
+    """Build a function that adds detected text columns to a `DataSpec`. `given` is the user's original spec."""
     monitors = [getattr(callback, "monitor", None) for callback in config.callbacks]
     return functools.partial(
         refine_spec,
@@ -256,7 +256,7 @@ def train_task(
     callbacks: Sequence[Callback] = (),
     checkpoints: Checkpoints | None = None,
 ) -> TrainedModel:
-    """Train on prepared shards, from the state `run` to the last epoch. Several fits may share the shards.
+    """Train on already materialized data shards until the last epoch. Several fits may share the shards.
 
     Raises:
         ConfigError: If the strategy does not support the model or a training option.

@@ -65,7 +65,7 @@ class TabularRecipe:
         return replace(spec, numbers=spec.numbers or bins, valid_fraction=spec.valid_fraction if explicit else 0.15)
 
     def net(self, info: DataInfo, known: Settings | None = None) -> Callable[[Shape, int], Layer]:
-        """Return the network builder. When warm-starting, it keeps the layer sizes in the settings `known`."""
+        """Return a function that builds the network. A warm start reuses the layer sizes stored in `known`."""
         sizes = self.arguments(info)
         return partial(tabular, **(sizes if known is None else {**sizes, **_infer_sizes(known), **self.args}))
 
@@ -159,7 +159,7 @@ def _infer_sizes(net: Settings) -> dict[str, Any]:
 
 
 def _locate_layers(net: Settings) -> dict[str, str]:
-    """Map each layer kind in a network's flattened settings to the key prefix of its last occurrence."""
+    """Map each layer type to the configuration key prefix of the network's last layer of that type."""
     return {str(kind): key.removesuffix(".kind") for key, kind in net.items() if key.endswith(".kind")}
 
 

@@ -45,7 +45,7 @@ def calibrate_quantiles(trained: TrainedModel, task: FitSpec, shards: Shards, ba
 
 @dataclass(frozen=True)
 class _ResidualQuantiles(Metric):
-    """For each level q, the q-quantile of `y - prediction`, from histograms that workers can add."""
+    """Metric that estimates quantiles of the residual `y - prediction` from histograms summed over workers."""
 
     target = "values"
 

@@ -109,7 +109,7 @@ class StartingPoint:
 
     @property
     def net(self) -> Settings | None:
-        """Flattened settings of the stored network, or None if they are unavailable."""
+        """The saved network's configuration as a flat dict, or None if it was not recorded."""
         if self.checkpoint is not None:
             return self.checkpoint.about("net")  # type: ignore[no-any-return]
         if self.weights is None or self.weights.net is None:
@@ -120,7 +120,7 @@ class StartingPoint:
             return None
 
     def spec(self, spec: DataSpec) -> DataSpec:
-        """Apply the stored feature and target scaling to `spec`. Raise ConfigError if it requests other scaling."""
+        """Return the data spec with the saved model's feature and target scaling. Conflicts raise ConfigError."""
         if self.checkpoint is not None and self.checkpoint.is_legacy:  # its network predicts unscaled targets
             return replace(spec, **UNSCALED_TARGETS)
         if self.known is None:
@@ -189,7 +189,9 @@ class StartingPoint:
         if tuned := list_tuned_encoders(info):
             frozen = [*finetune.frozen_patterns(task.model.net, info.shape), *frozen]
             if self.weights is None and not all(encoder.weights for encoder in tuned):
-                raise ConfigError("A new network cannot reuse a fine-tuned encoder. Export it and name the folder.")
+                raise ConfigError(
+                    "A new network cannot reuse a fine-tuned encoder. Export the encoder and use its folder."
+                )
             finetune.load_weights(task.model, params, tuned)
             task = task if self.is_fresh else replace(task, info=drop_tuned_weights(info))
         if self.weights is not None and (frozen or self.checkpoint is None):  # checkpoints omit frozen parameters
@@ -220,7 +222,10 @@ class StartingPoint:
         return task, run, writer
 
     def check_differences(self, changes: Sequence[str]) -> None:
-        """Raise ConfigError if the checkpoint differs from this fit, or only warn if it was chosen explicitly."""
+        """Raise ConfigError if the checkpoint's data or hyperparameters differ from the current fit's.
+
+        If the user named the checkpoint explicitly, only log a warning.
+        """
         if not changes or self.checkpoint is None or self.plan is None:
             return
         if not self.same:

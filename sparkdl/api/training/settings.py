@@ -88,12 +88,12 @@ class FitSettings:
 
     @property
     def chosen(self) -> FitComponents:
-        """The components known before reading the data. With a preset, those not given by the user are None."""
+        """The loss, optimizer and other components known before reading data. None is left for the preset to fill."""
         return self._given if self.recipe else self._apply_defaults(self._given)
 
     @property
     def detects_text(self) -> bool:
-        """Whether free text and sparse vectors are detected, which they are for the networks "tabular" and "mlp"."""
+        """Whether to detect text and sparse vector columns automatically. True for "tabular" and "mlp"."""
         config = getattr(self.net, "__self__", None)  # set if the builder is `ModelConfig.net`
         return bool(self.recipe) or self.net is ZOO["mlp"] or (isinstance(config, ModelConfig) and config.name == "mlp")
 
@@ -158,7 +158,7 @@ class FitSettings:
 
     @property
     def _overrides(self) -> dict[str, Table]:
-        """The optimizer and schedule arguments that are dicts of overrides."""
+        """The optimizer and schedule arguments given as partial dicts, such as {"lr": 0.01}."""
         sections = {"optimizer": self.optimizer, "schedule": self.schedule}
         return {section: value for section, value in sections.items() if isinstance(value, Mapping)}
 

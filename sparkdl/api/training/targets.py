@@ -26,7 +26,7 @@ MAX_TAGS = 2000  # that are collected automatically; each takes one byte per row
 
 
 def resolve_targets(data: Any, spec: DataSpec, loss: Loss | None) -> tuple[DataSpec, Loss | None]:
-    """Collect the tags of a label that holds lists of strings, and default to the multi-label loss where needed.
+    """Detect a multi-label target, collect its class names ("tags"), and choose the default loss for it.
 
     Raises:
         ConfigError: If the loss does not support several labels per row.
@@ -61,7 +61,10 @@ def _build_vocabulary(name: str, values: set[str]) -> tuple[str, ...]:
 
 
 def _collect_spark_tags(df: DataFrame, name: str) -> set[str] | None:
-    """Return up to MAX_TAGS + 1 distinct tags, or None if the column does not hold lists of strings."""
+    """Collect up to MAX_TAGS + 1 distinct class names from a multi-label column of a Spark DataFrame.
+
+    Return None if the column does not hold lists of strings.
+    """
     from pyspark.sql import functions as F
 
     from sparkdl.data.spark.columns import quote_column
@@ -73,7 +76,10 @@ def _collect_spark_tags(df: DataFrame, name: str) -> set[str] | None:
 
 
 def _collect_local_tags(batches: Iterable[pa.RecordBatch], name: str) -> set[str] | None:
-    """Like `_collect_spark_tags`, for Arrow batches."""
+    """Collect the distinct class names of a multi-label column from Arrow batches.
+
+    Return None if the column does not hold lists of strings.
+    """
     tags: set[str] | None = None
     for batch in batches:
         dtype = logical_type(batch[name].type) if batch.schema.names.count(name) == 1 else pa.null()
@@ -86,7 +92,7 @@ def _collect_local_tags(batches: Iterable[pa.RecordBatch], name: str) -> set[str
 
 
 def _read_label(data: Any, spec: DataSpec, *, parse_text: bool) -> Iterable[pa.RecordBatch]:
-    """Read the label column of local data. Text files take a pass of type inference, so only if `parse_text`."""
+    """Read the label column of local data. Text files are slow to parse, so they need `parse_text=True`."""
     if not isinstance(data, str | os.PathLike):
         batches: list[pa.RecordBatch] = to_arrow_table(data, spec.label_columns).to_batches()
         return batches

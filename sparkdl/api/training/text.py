@@ -42,7 +42,7 @@ MIN_STOPPING_ROWS = 30  # fewer validation rows are too noisy to select an epoch
 def refine_spec(
     spec: DataSpec, detect: Detect, *, infer: bool, choose_holdout: bool = False, monitored: bool = True
 ) -> DataSpec:
-    """Declare the columns that hold free text or sparse vectors, and adapt the preset's validation split to them.
+    """Mark the text and sparse vector columns in a data spec, and adjust the default validation split.
 
     Args:
         spec: The spec, with the preset's defaults applied.
@@ -95,7 +95,10 @@ def apply_preset(
 
 
 def embed_columns(net: nn.Layer, info: DataInfo) -> nn.Layer:
-    """Replace a network's leading `TableEmbedding` with a graph that also embeds bags and runs tuned encoders."""
+    """Extend a network's first layer to read text, image and sparse vector columns.
+
+    The leading `TableEmbedding` is replaced by a graph that adds embedding bags and fine-tuned encoders.
+    """
     if not (layers := _list_column_layers(info)):
         return net
     if isinstance(net, nn.Sequential) and net.layers:
@@ -147,7 +150,7 @@ def _scale_lr(info: DataInfo) -> float:
 
 
 def _build_shallow(in_shape: Shape, outputs: int, hidden: int = 0) -> nn.Layer:
-    """Build a linear model of the column embeddings, or with `hidden` units a one-layer perceptron."""
+    """Build a linear model on the column embeddings, with one hidden layer if `hidden` gives its width."""
     assert isinstance(in_shape, Inputs)
     dropout = nn.Dropout(FROZEN_DROPOUT)
     body = [dropout, nn.Dense(hidden), nn.ReLU(), dropout] if hidden else []
@@ -163,7 +166,10 @@ def _list_column_layers(info: DataInfo) -> dict[str, nn.Layer]:
 
 
 def _build_branches(table: nn.TableEmbedding, layers: dict[str, nn.Layer]) -> Iterator[tuple[Input, nn.Node]]:
-    """Yield a graph input and its node for each column in `layers`, and for each run of other columns."""
+    """Yield the (input, node) pairs of the network's input graph.
+
+    Each column in `layers` gets its own branch. Consecutive other columns share one.
+    """
     for i, (has_layer, group) in enumerate(groupby(table.inputs, lambda part: part.name in layers)):
         parts = tuple(group)
         if has_layer:

@@ -123,7 +123,7 @@ class BaseSparkBackend(ABC):
                     raise translate_spark_error(e) from e
 
     def rebuild_shards(self, shards: Shards, missing: bool = True) -> None:
-        """Rebuild all shards if one is `missing`, otherwise only those of lost executors."""
+        """Rebuild the data shards of lost executors, or all shards if `missing` is true."""
         assert isinstance(shards, SparkShards)
         with translate_spark_errors():
             if not missing:

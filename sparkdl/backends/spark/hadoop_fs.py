@@ -83,7 +83,7 @@ def get_session_filesystem(path: str, spark: SparkSession | None = None) -> File
 
 
 def spark_path(path: str, spark: SparkSession) -> str:
-    """Return the URL under which Spark can read a path: `s3://` becomes `s3a://` if it has no connector of its own."""
+    """Convert a path to a URL that Spark can read. `s3://` becomes `s3a://` unless Spark has an s3 connector."""
     return HadoopFiles(spark).resolve_scheme(path) if is_remote(path) and not is_connect(spark) else path
 
 
@@ -115,7 +115,7 @@ class HadoopFiles:
         return f"s3a://{rest}" if rest and scheme in ("s3", "s3n") and not self.find_connector(scheme) else path
 
     def translate_s3a_settings(self, bucket: str) -> dict[str, str] | None:
-        """Convert a bucket's `fs.s3a.*` settings to options for `open_files`, or return None if only S3A has them."""
+        """Convert a bucket's `fs.s3a.*` settings to `open_files` options. Return None if one has no equivalent."""
         settings: dict[str, str] = {}
         for prefix in ("fs.s3a.", f"fs.s3a.bucket.{bucket}."):
             properties = self._conf.getPropsWithPrefix(prefix)

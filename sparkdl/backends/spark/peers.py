@@ -161,7 +161,7 @@ class PeerJob(ABC):
                 _turn.notify_all()
 
     def _wait_for_turn(self) -> None:
-        """Wait until no other fit is starting. That fit's start timeout bounds the wait."""
+        """Wait until no other training run on this driver is starting its workers."""
         with _turn:
             _turn.wait_for(lambda: self._cancelled or not _starting)
             if self._cancelled:

@@ -34,7 +34,7 @@ FILE_FORMATS = {".csv": "csv", ".parquet": "parquet", ".jsonl": "json"}
 
 
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:
-    """Parse the arguments of `sparkdl predict`. The `--registry` flag selects the second form."""
+    """Parse the arguments of `sparkdl predict`. With `--registry`, they select a lake partition to score."""
     parser = create_parser(__doc__, prog="sparkdl predict")
     if any(argument.startswith("--registry") for argument in argv):
         _add_registry_arguments(parser)

@@ -114,7 +114,10 @@ def _nbytes(size: int, itemsize: int, block: int, bits: int) -> int:
 
 
 def _pack(rows: Array, scales: Array, levels: int, bits: int, size: int, rng: np.random.Generator) -> Array:
-    """Round the rows stochastically, and pack their scales followed by the codes, signed level + `levels`."""
+    """Quantize each block by stochastic rounding, and serialize the block scales followed by the integer codes.
+
+    A code is the signed quantization level plus `levels`, so it is never negative.
+    """
     safe = np.where(scales > 0, scales, 1)[:, None]
     level = np.abs(rows) / safe  # the scale may be subnormal: divide first
     level *= levels

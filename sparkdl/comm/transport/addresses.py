@@ -50,7 +50,8 @@ def local_address(options: TransportOptions) -> str:
         chosen = [address for name, address in addresses if name == options.interface]
         if not chosen:
             raise ConfigError(
-                f"interface={options.interface!r} has no address on this host; it has {_format_interfaces(addresses)}"
+                f"interface={options.interface!r} has no address on this host; "
+                f"the available interfaces are {_format_interfaces(addresses)}"
             )
         return str(chosen[0])
     if options.cidr is not None:
@@ -58,7 +59,8 @@ def local_address(options: TransportOptions) -> str:
         chosen = [address for _, address in addresses if address in network]
         if not chosen:
             raise ConfigError(
-                f"no address of this host is in cidr={options.cidr!r}; it has {_format_interfaces(addresses)}"
+                f"no address of this host is in cidr={options.cidr!r}; "
+                f"the available interfaces are {_format_interfaces(addresses)}"
             )
         return str(chosen[0])
     if options.route_to is not None:
@@ -85,7 +87,7 @@ def listen(options: TransportOptions) -> socket.socket:
         else:
             sock.setblocking(False)
             return sock
-    raise AssertionError("a port range is never empty")
+    raise AssertionError("port_range must contain at least one port")
 
 
 def interfaces() -> Iterator[tuple[str, Address]]:

@@ -49,7 +49,7 @@ _LOCATION = struct.Struct("<qq")  # behind the header: the number of a vector an
 
 
 def arena_bytes(members: int, slot_bytes: int) -> int:
-    """Return the size of an arena, including its counters. Untouched pages use no memory."""
+    """Return the size in bytes of a group's shared-memory region, including its synchronization counters."""
     return _control_bytes(members) + members * SLOTS * (slot_bytes + _PAGE)
 
 
@@ -67,7 +67,7 @@ def _control_bytes(members: int) -> int:
 
 
 class ArenaBarrier:
-    """A `Transfer` that completes when all members have finished one stage of a round."""
+    """A non-blocking barrier that completes when all ranks finish a stage of a shared-memory allreduce."""
 
     __slots__ = ("_counters", "_next", "_want", "arena", "stage")
 
@@ -93,7 +93,7 @@ class ArenaBarrier:
         return self._next > before
 
     def watch(self, poller: select.poll, reading: bool) -> bool:
-        """Ask the awaited member for a wake-up. Return False if it has already finished."""
+        """Ask the rank being waited for to wake this rank. Return False if that rank has already finished."""
         self.arena.sleep(self._next, self.stage)
         return self.arena.words[self._counters[self._next]] < self._want
 
@@ -145,7 +145,7 @@ class Arena:
         self._fence = threading.Lock()  # taking it is an atomic exchange: no load moves ahead of an earlier store
 
     def join(self, memory: mmap.mmap | None, slot_bytes: int) -> None:
-        """Attach a shared mapping of `arena_bytes`. If `memory` is None, this rank becomes the only member."""
+        """Attach the group's shared-memory mapping. With `memory=None`, this rank shares memory with no other."""
         self.slot_bytes = slot_bytes
         if memory is None:
             self.members, self.peers, self.index = (self.rank,), (self.peers[self.index],), 0
@@ -175,7 +175,7 @@ class Arena:
         return -1, 0
 
     def counters(self, stage: int) -> list[int]:
-        """Return the index in `words` of each member's counter for a stage."""
+        """Return the position in shared memory of each rank's progress counter for an allreduce stage."""
         return [(i * _LINES + stage) * _STEP for i in range(len(self.members))]
 
     def slot(self, index: int, number: int, dtype: np.dtype[Any]) -> Array:
@@ -198,7 +198,10 @@ class Arena:
             self._wake[self.peers[sleeper]]()
 
     def announce(self, number: int, tag: int, vec: Array) -> bool:
-        """Publish the header of a new collective before posting COPIED. Return whether `vec` is in shared memory."""
+        """Publish a collective's message header for the other ranks to verify. Return whether `vec` is shared.
+
+        Call this before marking the COPIED stage as finished.
+        """
         self.begun = Header.of(number, tag, vec)
         location = self.find(vec)
         record = self.begun.pack() + _LOCATION.pack(*location)
@@ -224,7 +227,10 @@ class Arena:
         return vectors
 
     def sleep(self, index: int, stage: int) -> None:
-        """Ask member `index` for a wake-up after `stage`. Check its counter again before sleeping."""
+        """Ask another rank to wake this rank when it finishes an allreduce stage.
+
+        To avoid missing the wake-up, the caller must check that rank's counter again before sleeping.
+        """
         self.words[(self.index * _LINES + _ASLEEP) * _STEP] = 1 + index * (TAKEN + 1) + stage
         with self._fence:
             pass

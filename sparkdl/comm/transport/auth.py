@@ -94,7 +94,7 @@ def client_handshake(identity: Identity, connection: ConnectionId) -> Frames[Non
 
 
 def server_handshake(identity: Identity, admit: Callable[[ConnectionId], None]) -> Frames[ConnectionId]:
-    """Run the listening side of the handshake and return the client's id. `admit` may raise Refused."""
+    """Authenticate an incoming connection and return its id. The `admit` callback may raise HandshakeRejected."""
     greeting = yield b"", GREETING_BYTES
     connection = _read_greeting(identity, greeting)
     admit(connection)

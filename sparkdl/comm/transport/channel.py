@@ -41,7 +41,10 @@ class Transfer(Protocol):
 
 
 class Channel(ABC):
-    """An ordered, non-blocking, full-duplex connection to one peer. It raises ChannelClosed or Unexpected."""
+    """An ordered, non-blocking, full-duplex connection to one peer.
+
+    Operations may raise ChannelClosed or UnexpectedMessage.
+    """
 
     @abstractmethod
     def send(self, header: Header, buf: Array) -> Transfer:

@@ -123,7 +123,10 @@ class ControlReader:
         while len(self._data) >= _CONTROL.size:
             kind, length = _CONTROL.unpack_from(self._data)
             if kind not in Control.__members__.values() or length > MAX_CONTROL_BYTES or 0 < length < 4:
-                raise FrameError(f"invalid control frame: kind {kind}, {length} bytes; at most {MAX_CONTROL_BYTES}")
+                raise FrameError(
+                    f"invalid control frame: kind {kind}, {length} bytes. "
+                    f"Expected a known kind and a payload of 0 or 4 to {MAX_CONTROL_BYTES} bytes"
+                )
             end = _CONTROL.size + length
             if len(self._data) < end:
                 break

@@ -62,7 +62,7 @@ class Handshake(Generic[T]):
     def advance(self) -> int:
         """Advance without blocking. Return the selector events to wait for, or 0 once `result` is set.
 
-        A failed handshake raises OSError or Refused.
+        A failed handshake raises OSError or HandshakeRejected.
         """
         if not self._secured:
             if waiting := self.stream.secure():
@@ -117,7 +117,7 @@ class Handshakes(Generic[T]):
         self._selector.register(listener, selectors.EVENT_READ)
 
     def begin(self, sock: socket.socket, host: str, connection: ConnectionId, frames: Frames[T]) -> None:
-        """Start the handshake `frames` on a socket that is connecting to `host`."""
+        """Start authenticating an outgoing connection. `frames` generates the handshake's messages."""
         handshake = Handshake(wrap_socket(sock, self._tls, host), frames, connection)
         self._open[handshake] = None
         self._selector.register(handshake.stream, selectors.EVENT_WRITE, handshake)

@@ -126,7 +126,7 @@ class Mesh(Transport):
             raise self._fail(MessageMismatch, wait, reason) from error
 
     def _complete_arrival(self, arrival: ArenaBarrier, tag: int, vec: Array) -> None:
-        """Block until all members of a shared-memory arena have reached a stage."""
+        """Block until all ranks that share memory have reached the barrier."""
         self._check_open()
         arrival.step()
         if not arrival.done:
@@ -194,7 +194,7 @@ class Mesh(Transport):
         self._sleep({awaited: wait.verb != "isend"}, remaining_s)
 
     def _sleep(self, awaited: Mapping[ArenaBarrier | Channel, bool], remaining_s: float) -> None:
-        """Sleep until an awaited channel or a pending send is ready. `awaited` maps to True for reading."""
+        """Sleep until a channel can make progress. `awaited` maps each channel to whether to wait for input."""
         poller = select.poll()
         poller.register(self._wake_event, select.POLLIN)
         watched: dict[ArenaBarrier | Channel, bool] = dict.fromkeys(self._senders.values(), False)
@@ -267,7 +267,7 @@ class Mesh(Transport):
 
 @dataclass(slots=True)
 class _Wait:
-    """A blocking operation's description for error messages, and the times at which it began to wait (0: not yet)."""
+    """A blocking operation in progress: its description for error messages and when it started waiting."""
 
     verb: str
     peer: int

@@ -71,7 +71,7 @@ class TransportOptions:
         if self.interface is not None and self.cidr is not None:
             raise ConfigError(f"give interface={self.interface!r} or cidr={self.cidr!r}, not both")
         if (self.tls_certificate is None) != (self.tls_key is None) or (self.tls_key and not self.tls):
-            raise ConfigError("tls_certificate and tls_key must be set together, with tls enabled")
+            raise ConfigError("tls_certificate and tls_key must be set together, and only with tls = true")
         if not 1 <= self.streams <= MAX_STREAMS:
             raise ConfigError(f"streams must be in 1..{MAX_STREAMS}; got {self.streams}")
         if self.ring_bytes < MIN_RING_BYTES or self.ring_bytes % 4096:

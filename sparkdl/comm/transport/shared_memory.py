@@ -130,7 +130,7 @@ class _ControlPage:
 
 
 class _Outgoing:
-    """A message that is not completely in the ring yet."""
+    """A message that has not been fully written to the ring buffer yet."""
 
     __slots__ = ("_writer", "at", "data", "done", "header")
 
@@ -146,7 +146,7 @@ class _Outgoing:
 
 
 class _Writer:
-    """The sending end of a ring."""
+    """The sending end of a shared-memory ring buffer."""
 
     def __init__(self, words: _ControlPage, direction: int, ring: memoryview) -> None:
         self.queue: deque[_Outgoing] = deque()
@@ -159,7 +159,7 @@ class _Writer:
         return self._page.peer_left or self._head - self._page.load(self._tail_at) < self._capacity
 
     def push(self) -> bool:
-        """Write the next piece of the first message, if there is room."""
+        """Write the next chunk of the oldest queued message, if the ring buffer has room."""
         free = self._capacity - self._head + self._page.load(self._tail_at)
         if not free:
             if self._page.peer_left:
@@ -190,7 +190,7 @@ class _Writer:
 
 
 class _Reader:
-    """The receiving end of a ring: copies from it, or reduces directly from it."""
+    """The receiving end of a shared-memory ring buffer, which copies or reduces data into the output array."""
 
     def __init__(self, words: _ControlPage, direction: int, ring: memoryview) -> None:
         self._page, self._ring, self._capacity = words, ring, len(ring)

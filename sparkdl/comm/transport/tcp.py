@@ -178,7 +178,7 @@ class _Reader:
         return True
 
     def _take_header(self, count: int) -> int:
-        """Take the header's bytes, check it once it is complete, and return how many bytes of payload followed."""
+        """Consume received header bytes and validate the completed header. Return the number of payload bytes."""
         taken = min(count, self._missing)
         self._missing -= taken
         if not self._missing and self._header != self._packed:

@@ -64,7 +64,7 @@ def get_tls_factory(options: TransportOptions) -> Tls | None:
         return None
     if PEM not in (options.tls_certificate or ""):
         raise ConfigError(
-            "With TLS, all ranks need the same certificate. Call with_certificate(options) once and share the result."
+            "With TLS, all ranks need the same certificate. Call attach_certificate(options) once and share the result."
         )
     return partial(_create_context, options.tls_certificate or "", options.tls_key or "")
 

@@ -41,7 +41,7 @@ def column(batch: pa.RecordBatch, name: str) -> pa.Array:
 
 
 def report_unparsed(name: str, reason: str, original: pa.Array, parsed: pa.Array, problems: InvalidRows) -> pa.Array:
-    """Report the rows that became null when `original` was converted to `parsed`, and return `parsed`."""
+    """Record the rows whose value could not be parsed (became null) as invalid, and return the parsed column."""
     if parsed.null_count > original.null_count:
         rows = np.flatnonzero(null_mask(parsed) & ~null_mask(original))
         problems.add(name, reason, rows, original[int(rows[0])].as_py())
@@ -80,7 +80,9 @@ def to_numpy_vector(values: pa.Array, dtype: Any) -> Array:
 
 
 def matrix(field: Field, batch: pa.RecordBatch, found: InvalidRows) -> tuple[Array, Field]:
-    """Read a field as a matrix (N, width) in its storage dtype. Also return the field with its shape filled in.
+    """Read the feature or label columns of a batch as a matrix (N, width) in their storage dtype.
+
+    Also return `field`, the description of those columns, with its sample shape filled in.
 
     Invalid rows are added to `found` and filled with zeros. An undeclared shape is taken from the first valid row.
     """
@@ -97,7 +99,7 @@ def matrix(field: Field, batch: pa.RecordBatch, found: InvalidRows) -> tuple[Arr
 
 
 def scalar(field: Field, batch: pa.RecordBatch, found: InvalidRows) -> pa.Array:
-    """Read a label or weight column as int64, float64 or string. Invalid rows are added to `found`."""
+    """Read a label or weight column as int64, float64 or string. `found` collects the invalid rows."""
     values = column(batch, field.name)
     null = null_mask(values)
     found.add(field.name, "null", np.flatnonzero(null), "null")
@@ -109,7 +111,7 @@ def scalar(field: Field, batch: pa.RecordBatch, found: InvalidRows) -> pa.Array:
 
 
 def _read_scalars(field: Field, batch: pa.RecordBatch, problems: InvalidRows) -> Array:
-    """Stack scalar columns. Mixed dtypes are packed as raw bytes (N, 1), which `numeric` unpacks."""
+    """Stack scalar columns into a matrix. Columns of mixed dtypes are packed as one byte record per row (N, 1)."""
     packed = record(field.dtype)
     if packed is None:
         x = np.empty((batch.num_rows, len(field.columns)), field.dtype)
@@ -133,7 +135,7 @@ def _read_scalars(field: Field, batch: pa.RecordBatch, problems: InvalidRows) ->
 
 
 def to_numeric_array(field: Field, x: Array) -> Array:
-    """Convert the output of `matrix` to an array (N, width) of a single numeric dtype."""
+    """Convert stored rows, which may be byte records of mixed dtypes, to a numeric array (N, width)."""
     packed = record(field.dtype)
     return x if packed is None else packed.matrix(x[:, 0])
 
@@ -312,7 +314,7 @@ def _check_finite(
 
 
 def _find_rows(mask: Array, rows: Array, inner: int) -> Array:
-    """Return the `rows` that contain a masked element, given `inner` elements per row."""
+    """Return the indices of the rows with any element flagged in `mask`. `inner` is the element count per row."""
     if not mask.any():
         return rows[:0]
     hit: Array = rows[mask.reshape(len(rows), inner).any(axis=1)]

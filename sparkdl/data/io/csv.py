@@ -82,7 +82,7 @@ def _skip_lines(block: bytes, lines: int) -> int:
 
 
 def _split_head(head: bytes, start: int, sep: str, quote: str) -> list[Row]:
-    """Split the first non-empty rows, tolerating misplaced quotes."""
+    """Split the first non-empty rows of a CSV file into fields, tolerating misplaced quotes."""
     s, q = re.escape(sep), re.escape(quote or "\0")
     field = re.compile(rf"(?: *{q}([^{q}]*(?:{q}{q}[^{q}]*)*){q} *?|([^{s}\r\n]*))(?:({s})|\r\n?|\n)".encode())
     rows, fields, total = list[Row](), list[str](), 0
@@ -98,7 +98,10 @@ def _split_head(head: bytes, start: int, sep: str, quote: str) -> list[Row]:
 
 
 def _find_header(rows: Sequence[Row], wanted: set[str]) -> int:
-    """Return the index of the first row with the most wanted names, or else of the first mostly filled row."""
+    """Return the index of the header row: the first row with the most expected column names.
+
+    If no row has an expected name, choose the first row in which most fields are non-empty.
+    """
     matches = [len(wanted.intersection(map(_fold_name, row))) for row, _ in rows]
     widths = Counter(len(row) for row, _ in rows)
     width = max(widths, key=lambda size: (widths[size], size))

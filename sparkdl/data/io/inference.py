@@ -51,7 +51,7 @@ class ColumnType(NamedTuple):
 
 @dataclass
 class ColumnProfile:
-    """Evidence about the type of a column.
+    """The formats that match all values seen so far in a column, used to infer the column's type.
 
     Attributes:
         candidates: Arrow type for each format that fits all values. None until a value has been seen.
@@ -66,7 +66,7 @@ class ColumnProfile:
     ambiguous: dict[tuple[str, str], str] = field(default_factory=dict)
 
     def merge(self, other: ColumnProfile) -> None:
-        """Add the evidence from another part of the column, in place."""
+        """Combine this profile with the profile of another block of the same column, in place."""
         if self.candidates is None:
             self.candidates = other.candidates
         elif (others := other.candidates) is not None:
@@ -82,7 +82,10 @@ def _merge_types(a: pa.DataType, b: pa.DataType) -> pa.DataType | None:
 
 
 def assign_roles(spec: DataSpec, info: DataInfo | None) -> dict[str, Role]:
-    """Derive the role of each column from a data spec and, if there is one, from the trained model's data."""
+    """Determine how each column is used, such as "number", "time" or "text", to guide type inference.
+
+    The uses come from the data spec and, if `info` is given, from the trained model's columns.
+    """
     roles: dict[str, Role] = dict.fromkeys(spec.read_columns, "any")
     roles |= {name: "unused" for name in spec.key if name not in spec.features}
     encoder = info.preprocess if info is not None and isinstance(info.preprocess, TableEncoder) else None
@@ -228,7 +231,7 @@ class TypeInference:
         return tuple(filter(None, (self.options.timestamp_format, self.options.date_format)))
 
     def _list_formats(self, role: Role) -> tuple[str, ...]:
-        """Return the formats that a role allows, in order of preference."""
+        """Return the value formats to try for a column, best first. `role` is its use, such as "number" or "time"."""
         if role in ("text", "verbatim") or not self.options.infer_schema:
             return ()
         by_decimal = {None: formats.NUMBER_FORMATS, ".": (PLAIN, DECIMAL_POINT), ",": (DECIMAL_COMMA,)}
@@ -243,13 +246,16 @@ class TypeInference:
         return trim_and_mask(column, (*MISSING_MARKERS, *words, *(() if name == self.label else PLACEHOLDERS)))
 
     def _filter_candidates(self, name: str, profile: ColumnProfile) -> dict[str, pa.DataType]:
-        """Drop the candidates that turn JSON strings into numbers unasked, or class labels into dates."""
+        """Remove unsuitable formats from a column's candidates.
+
+        JSON strings are not parsed as numbers unless the column must be numeric. Class labels are not parsed as dates.
+        """
         numeric = not profile.all_quoted or self.roles.get(name) == "number"
         candidates = (profile.candidates or {}).items()
         return {key: t for key, t in candidates if (name != self.label if pa.types.is_temporal(t) else numeric)}
 
     def _choose_text_type(self, name: str, profile: ColumnProfile, known: str | None) -> ColumnType:
-        """Type a column that no format fits.
+        """Choose the type of a column whose values do not all match one format.
 
         If it should hold numbers or times, its well-formed values are rewritten in standard form, so that the feature
         encoder rejects only the other rows.
@@ -273,7 +279,7 @@ def _parse_clean_numbers(column: pa.Array) -> pa.Array | None:
 
 
 def _parse_candidates(texts: pa.Array, allowed: tuple[str, ...], parsed: dict[str, pa.Array]) -> dict[str, pa.Array]:
-    """Extend `parsed` with the values of `texts` in each of the allowed formats that fits them all."""
+    """Try to parse the strings in each allowed format, and store each fully successful result in `parsed`."""
     for name in allowed:
         plain = parsed.get(PLAIN)
         if plain is not None and (name == DECIMAL_POINT or (name == DECIMAL_COMMA and pa.types.is_integer(plain.type))):

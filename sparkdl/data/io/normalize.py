@@ -22,7 +22,7 @@ ISO_LENGTH = len("2024-01-31T12:00:00.000000")  # of a rewritten timestamp witho
 
 
 def normalize_layout(values: pa.Array) -> pa.Array:
-    """Decode dictionary, run-end, view and extension arrays, also inside lists. The result has type `plain(type)`."""
+    """Convert dictionary, run-end, view and extension arrays to plain Arrow arrays, also inside lists."""
     target = logical_type(values.type)
     if target == values.type:
         return values

@@ -41,7 +41,10 @@ class Split(NamedTuple):
 
 @dataclass
 class ScanResult:
-    """The outcome of scanning one split. `rescan` asks for another scan of the whole file, using `layout`."""
+    """The result of validating part of a text file and collecting its column formats.
+
+    If `rescan` is true, the whole file must be scanned again with the corrected `layout`.
+    """
 
     state: ReadState
     layout: Layout
@@ -51,7 +54,7 @@ class ScanResult:
 
 
 def merge_profiles(into: dict[str, ColumnProfile], other: Mapping[str, ColumnProfile]) -> None:
-    """Merge column profiles by name, in place."""
+    """Merge the type-inference results of two blocks by column name, updating `into` in place."""
     for name, profile in other.items():
         into.setdefault(name, ColumnProfile()).merge(profile)
 
@@ -104,7 +107,10 @@ class TextReader:
             self.inference = TypeInference(self.options, roles, "unused", spec.label_name or None, spec.missing)
 
     def scan(self, split: Split, layout: Layout | None) -> ScanResult:
-        """Validate a split and profile its columns. Without a `layout`, the split must start the file."""
+        """Validate part of a text file, and find the value formats that match each column.
+
+        Without a `layout`, the part must begin at the start of the file.
+        """
         result, complete = ScanResult(ReadState(split.path), layout or Layout()), split.at_start and split.at_end
         try:
             if layout is None:
@@ -204,7 +210,7 @@ class TextReader:
         return layout, chain([head], blocks)
 
     def _profile(self, batches: Iterable[pa.RecordBatch], result: ScanResult) -> None:
-        """Collect the profiles of the selected columns in `result`."""
+        """Find the value formats that match each selected column, and record them in `result`."""
         selected = None if self.columns is None else set(self.columns)
         for batch in batches:
             for column, values in zip(batch.schema, batch.columns, strict=True):

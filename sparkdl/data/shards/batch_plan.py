@@ -58,7 +58,9 @@ class BatchPlan:
         return self._max_steps if self.steps_per_epoch is None else self.steps_per_epoch
 
     def batches(self, start: int, stop: int, epoch: int) -> Sequence[Array]:
-        """Select one shard's rows for each step of an epoch, in memory proportional to the shard plus one stratum.
+        """Select the rows that one shard contributes to each minibatch of an epoch.
+
+        Memory use is proportional to the shard plus one shuffling block (stratum), not to the dataset.
 
         Args:
             start: Global index of the shard's first row.

@@ -67,7 +67,10 @@ class DuplicateSplitter:
         self._packing, self._seen = packing, OccurrenceCounter()
 
     def __call__(self, valid: bool, rows: pa.RecordBatch) -> Iterator[tuple[bool, pa.RecordBatch]]:
-        """Yield (is validation, rows) for a block whose provisional split is `valid`."""
+        """Divide a block's duplicate rows between training and validation, yielding (is_validation, rows).
+
+        `valid` is true if the block was initially assigned to the validation set.
+        """
         spec = self._packing.spec
         if not spec.valid_fraction or spec.key:
             yield valid, rows
@@ -84,7 +87,7 @@ class DuplicateSplitter:
             yield valid, rows.filter(pa.array(stays))
 
     def _update_stats(self, rows: pa.RecordBatch, times: int) -> None:
-        """Add moved rows to the training statistics, or remove them if `times` is -1."""
+        """Update the statistics for rows moved into the training set (`times` = 1) or out of it (`times` = -1)."""
         columns = batch_to_columns(rows)
         x = columns["x"].reshape(rows.num_rows, -1)
         training_rows = TrainingRows(x, rows.column("y"), columns.get("w"), columns["h"])

@@ -117,7 +117,10 @@ def combine(hashes: Sequence[Array]) -> Array:
 
 
 def prefix_with_key(key: Array, content: Array) -> Array:
-    """Join the top KEY_BITS of the key hash with the low bits of the content hash, so that equal keys stay adjacent."""
+    """Build row hashes that sort rows with the same group key next to each other.
+
+    The top KEY_BITS bits come from the hash of the key columns, and the rest from the hash of the row's content.
+    """
     rest = np.uint64((1 << (64 - KEY_BITS)) - 1)
     return (key & ~rest) | (content & rest)
 
@@ -128,7 +131,10 @@ def assign_shards(h: Array, parts: int) -> Array:
 
 
 def split_position(h: Array) -> Array:
-    """Map row hashes (N,) to uniform uint64 values that are equal for equal keys. The lowest are validation rows."""
+    """Map row hashes (N,) to uniform uint64 values that decide the training/validation split.
+
+    The rows with the lowest values go to validation. Rows with the same group key get the same value.
+    """
     return mix64((h >> np.uint64(64 - KEY_BITS)) ^ SPLIT)
 
 

@@ -1,4 +1,4 @@
-"""Validation of input rows, and their packing into blocks addressed to shards."""
+"""Validate input rows, convert them to their binary storage format and group them by destination shard."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ FIRST_ROWS = 64  # read first to infer an undeclared shape
 
 
 class PackedRows(NamedTuple):
-    """A block of packed rows for one shard and split, or a `note` with a task's statistics as JSON."""
+    """A message to a shard writer: either a block of rows, or a task's statistics as JSON in `note`."""
 
     part: int
     valid: bool
@@ -140,7 +140,7 @@ def pack_labeled_rows(batch: pa.RecordBatch, packing: PackingSpec, start: int = 
 
 
 class _Packer:
-    """Packs one task's input slice by slice, inferring undeclared shapes from the first rows."""
+    """Converts one task's rows to the shard storage format. Undeclared shapes are inferred from the first rows."""
 
     def __init__(self, packing: PackingSpec, place: int, valid: bool | None) -> None:
         assert packing.label is not None
@@ -161,7 +161,10 @@ class _Packer:
         return min(rows, max_batch_rows(self.features.table) or rows)
 
     def pack(self, piece: pa.RecordBatch) -> tuple[pa.RecordBatch, Array] | None:
-        """Return the valid rows, packed, and their validation mask. Return None if no row is valid."""
+        """Convert a batch to the shard storage format, dropping invalid rows.
+
+        Return the converted rows and a mask that is True for the validation set, or None if no row remains.
+        """
         spec, problems = self.spec, InvalidRows(piece.num_rows, self._partition, self.stats.rows)
         if self.features.kind == "table":
             table = expand_vectors(piece, spec, problems)
@@ -197,7 +200,7 @@ class _Packer:
         return _to_fixed_binary(y)
 
     def _has_label(self, y: pa.Array, absent: int) -> Array:
-        """Return a mask (N,) of the rows whose label is not the ignored value `absent`."""
+        """Return a mask (N,) of the labeled rows. `absent` is the label value that marks a row as unlabeled."""
         value = pa.scalar(str(absent) if self.label.kind == "string" else absent, y.type)
         return np.asarray(pc.not_equal(y, value).fill_null(True).to_numpy(zero_copy_only=False))
 

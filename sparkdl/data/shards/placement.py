@@ -36,7 +36,10 @@ class Placement:
 
     @classmethod
     def of(cls, ranks: int, idle: int = 0, ranges: int | None = None) -> Placement:
-        """Create a placement with one partition for each of `ranks` ranks, except the first `idle` ones."""
+        """Assign one data partition to each rank that reads data.
+
+        `ranks` is the total number of ranks, and `idle` the number of leading ranks that read no data.
+        """
         return cls((*[None] * idle, *range(ranks - idle)), ranges)
 
     @cached_property
@@ -61,7 +64,7 @@ class Placement:
 
     @cached_property
     def _range_ranks(self) -> Array:
-        """The rank that reads each range."""
+        """For each range of row hashes, the worker rank that reads its rows."""
         parts = len(self.readers)
         ranges = self.ranges or parts
         return self.readers[np.arange(ranges) * parts // ranges]

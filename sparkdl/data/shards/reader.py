@@ -52,11 +52,16 @@ class ShardReader:
         return self._preprocess(rows if change is None else rows._replace(x=change(rows.x)))
 
     def train_chunks(self, rows: int) -> Iterator[Batch]:
-        """Yield all training rows in a fixed order, at most `rows` at a time."""
+        """Yield all training rows as batches (x, y, w) in a fixed order. `rows` is the maximum batch size."""
         return map(self._preprocess, self._train.chunks(rows))
 
     def valid_chunks(self, rows: int, among: slice = slice(None)) -> Iterator[Batch]:
-        """Yield the validation rows in the slice `among` in a fixed order, at most `rows` at a time."""
+        """Yield batches (x, y, w) of validation rows in a fixed order.
+
+        Args:
+            rows: Maximum number of rows per batch.
+            among: Slice of the shard's validation rows to read.
+        """
         start, stop, _ = among.indices(self.valid_rows)
         for offset in range(start, stop, rows):
             index = np.arange(offset, min(offset + rows, stop))
@@ -64,7 +69,7 @@ class ShardReader:
             yield self._preprocess(self._valid.gather(index)) if cached is None else _take_rows(cached, index)
 
     def ranges(self, count: int) -> list[tuple[slice, slice]]:
-        """Return the (training, validation) row slices for each of `count` equal hash ranges."""
+        """Divide the row hash space into `count` equal ranges. Return each range's training and validation slices."""
         bounds = [
             np.searchsorted(assign_shards(s.hashes, count), np.arange(count + 1)) for s in (self._train, self._valid)
         ]
@@ -95,7 +100,7 @@ class ShardReader:
         return self._preprocess_all(self._valid, self.handle.valid.bytes)
 
     def _preprocess_all(self, shard: Shard, file_bytes: int) -> Batch | None:
-        """Preprocess a whole shard if it is small, since doing so per batch costs as much as a small network."""
+        """Preprocess a small shard all at once, to avoid repeating the work for every batch."""
         info = self.info
         width = 8 * (math.prod(info.shape) + math.prod(info.target_shape) + 1)
         has_bags = any(part.sparse for part in getattr(info.shape, "parts", ()))

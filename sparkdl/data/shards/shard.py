@@ -103,7 +103,7 @@ class Shard:
 
     @classmethod
     def open(cls, piece: ShardFile) -> Shard:
-        """Memory-map the file `piece`. Raises ShardMissing if it is absent or its checksum does not match."""
+        """Memory-map a shard file. Raise ShardMissing if the file is absent or its checksum does not match."""
         return cls(piece)
 
     @property
@@ -131,7 +131,7 @@ class Shard:
         return Rows(attach_payloads(x, out.get("v")), out["y"], out.get("w"))
 
     def chunks(self, rows: int) -> Iterator[Rows]:
-        """Yield all rows, `rows` at a time. Hash order makes sums independent of the order of writing."""
+        """Yield all rows in chunks of size `rows`, sorted by hash so that the order is reproducible."""
         for offset in range(0, self.rows, rows):
             yield self.gather(np.arange(offset, min(offset + rows, self.rows)))
 

@@ -41,7 +41,11 @@ class ShardWriter:
         self._out: pa.RecordBatchFileWriter | None = None
 
     def write(self, rows: pa.RecordBatch) -> None:
-        """Append rows. Blocks with another shape than the first are dropped here and reported by the statistics."""
+        """Append a block of rows to the shard file.
+
+        A block whose sample shape differs from the first block's is skipped. The dataset statistics report the
+        mismatch.
+        """
         self._schema = self._schema or rows.schema
         if rows.schema != self._schema:
             return

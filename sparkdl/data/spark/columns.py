@@ -33,13 +33,19 @@ TableReader = Callable[[Iterator[pa.RecordBatch]], Iterator[pa.RecordBatch]]  # 
 
 
 def select_bundles(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, Groups]:
-    """Select the named columns as bundles (see `grouped`), renamed c0, c1, ... since mapInArrow rejects some names."""
+    """Select columns for transfer to Python, combining numeric columns of the same type into array columns.
+
+    The results are named c0, c1, ..., because mapInArrow rejects some column names.
+    """
     columns, groups = bundle_columns(df, names)
     return df.select(*(c.alias(f"c{i}") for i, c in enumerate(columns))), groups
 
 
 def plan_spark_read(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, TableReader]:
-    """Return a DataFrame of bundled columns, and the function that unbundles its batches in a task."""
+    """Prepare columns for fast transfer to Python by combining numeric columns into arrays.
+
+    Return the new DataFrame and a function that restores the original columns from its Arrow batches.
+    """
     columns, groups = select_bundles(df, names)
     return columns, partial(_unbundle_batches, tuple(names), groups)
 
@@ -57,7 +63,7 @@ def bundle_columns(df: DataFrame, names: Sequence[str]) -> tuple[list[Column], G
 
 
 def unbundle_columns(batch: pa.RecordBatch, names: Sequence[str], groups: Groups) -> pa.RecordBatch:
-    """Split a batch of bundled columns back into the original columns."""
+    """Restore the original columns of a batch whose numeric columns were combined into arrays for transfer."""
     columns: dict[int, pa.Array] = {}
     n = batch.num_rows
     for group, values in zip(groups, batch.columns, strict=True):

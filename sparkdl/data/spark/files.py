@@ -115,7 +115,7 @@ def read_files(
 
 
 def get_choices(df: DataFrame) -> ReaderChoices | None:
-    """Return the reader choices that `read_files` attached to a DataFrame, if any."""
+    """Return the reader options and detected formats that `read_files` attached to a DataFrame, if any."""
     stored = next((field.metadata[CHOICES_KEY] for field in df.schema if CHOICES_KEY in field.metadata), None)
     return None if stored is None else ReaderChoices(*json.loads(stored))
 
@@ -215,7 +215,7 @@ def _group_splits(batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[str, Spli
 
 
 def _join_lines(batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[str, int, bytes]]:
-    """Yield (URI, split code, text) for each run of lines from the same split."""
+    """Concatenate consecutive lines of the same file split, yielding (file URI, split identifier, text)."""
     for batch in batches:
         uris, codes, lines = batch.columns
         start = 0
@@ -239,7 +239,10 @@ def _coalesce(chunks: Iterator[bytes]) -> Iterator[bytes]:
 def _scan_splits(
     reader: TextReader, layouts: Mapping[str, Layout], batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
-    """Scan a task's splits. The profiles of finished files are merged here, to keep the driver's memory small."""
+    """Validate a Spark task's file splits and collect the value formats of their columns.
+
+    The results for completed files are merged in the task, to limit memory use on the driver.
+    """
     results, merged = [], None
     for uri, split in _group_splits(batches):
         result = reader.scan(split, layouts.get(split.path))

@@ -41,7 +41,7 @@ _frozen_modules = 0  # number of loaded modules at the last call of `freeze_modu
 
 
 class PersistedHandles(Protocol):
-    """The persisted shard handles of a fit, in a classic or Spark Connect session."""
+    """References to the executors' shard files, cached in a classic or Spark Connect session."""
 
     def collect(self) -> tuple[Handle, ...]:
         """Return all handles in shard order. The first call writes the shards."""
@@ -105,7 +105,10 @@ class HandleFrame:
         return tuple(sorted(decode_handles(self.frame.toArrow().to_batches())))
 
     def foreach(self, fn: Callable[[Handle], None]) -> None:
-        """Call `fn` next to each shard. If writing failed, call it with a dummy handle in one task per core."""
+        """Call `fn` with each shard's handle, on the executor that stores the shard.
+
+        If writing the shards failed, run one task per core and pass a placeholder handle instead.
+        """
         frame = self.written.sparkSession.range(SWEPT) if self._checkpoint is None else self._checkpoint
         frame.mapInArrow(partial(_visit, fn, self._checkpoint is not None), HANDLES).toArrow()
 

@@ -78,7 +78,7 @@ class SparkShards:
         _delete_shards(self.kept, self._folder, self.handles)
 
     def rebuild(self) -> None:
-        """Rewrite all shards after a task failed to find its own. Raises TrainingError if the source changed."""
+        """Rewrite all shards after a task reported a missing shard. Raise TrainingError if the source data changed."""
         self.kept.renew()
         self.complete()
 
@@ -96,7 +96,7 @@ class SparkShards:
         self.handles = handles
 
     def over(self, placement: Placement) -> SparkShards:
-        """Reshard the data for another placement, keeping the fitted labels and preprocessing."""
+        """Reshard the data for another assignment of rows to workers, keeping the fitted labels and preprocessing."""
         return self._over(placement, self.info.labels, self.info.preprocess)
 
     def __enter__(self) -> SparkShards:
@@ -223,14 +223,17 @@ def _run_task(
     extra: Any,
     batches: Iterator[pa.RecordBatch],
 ) -> Iterator[pa.RecordBatch]:
-    """Run a task on one of the shared packings, the arguments `extra` and the batches."""
+    """Call a task function on an executor with its dataset's PackingSpec, extra arguments and input batches.
+
+    `index` selects the PackingSpec from the shared `packings`.
+    """
     return task(packings.value[index], *extra, batches)
 
 
 def _pack_task(
     packing: PackingSpec, read: TableReader, placement: Placement, valid: bool | None, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
-    """Run the first stage: pack rows into blocks, each addressed to one shard."""
+    """Convert a partition's rows to the storage format and group them by shard, before the shuffle."""
     context = TaskContext.get()
     assert context is not None
     pending: list[PackedRows] = []
@@ -258,7 +261,7 @@ def _serialize_blocks(blocks: list[PackedRows]) -> pa.RecordBatch:
 
 
 def _write_task(folder: str, packing: PackingSpec, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    """Run the second stage: write the blocks of one shard to disk and yield its handle."""
+    """Write one shard's shuffled rows to the executor's disk, and yield a handle to the files."""
     context = TaskContext.get()
     assert context is not None
     with PartWriter(context.partitionId(), scratch_folder(folder), packing=packing) as writer:

@@ -106,7 +106,7 @@ def record_attributes(df: DataFrame, info: DataInfo) -> DataInfo:
 
 
 def check_attributes(df: DataFrame, info: DataInfo, names: Collection[str]) -> None:
-    """Raise DataError if vector entries or category indices in the columns `names` differ in meaning from training.
+    """Raise DataError if Spark ML metadata shows that feature order or category indices changed since training.
 
     Renamed entries, appended categories and columns without ML attributes are accepted.
     """

@@ -72,14 +72,14 @@ class Stats:
         self.split_extent = (1.0, 0.0)
 
     def add_invalid_rows(self, findings: InvalidRows) -> None:
-        """Count the rows and problems of one batch."""
+        """Add one batch's row count and its invalid rows to the statistics."""
         self.rows += len(findings.bad)
         self.dropped += int(findings.bad.sum())
         merge_problems(self.found, findings.found)
         self._merge_sizes(findings.sizes)
 
     def learn(self, packing: PackingSpec, rows: TrainingRows, train: Array, times: int = 1) -> None:
-        """Add the rows selected by the mask `train` (N,), or remove them if `times` is -1.
+        """Update the statistics with a batch. `train` (N,) marks its training rows; `times` = -1 subtracts them.
 
         Validation rows contribute only their distinct labels.
         """
@@ -117,7 +117,7 @@ class Stats:
         self.table.add(columns, x.view(record_type(columns)), categories, h, times)
 
     def _add_labels(self, y: pa.Array, counted: Array, times: int) -> None:
-        """Record all distinct labels in y (N,), and count them in the rows selected by `counted`."""
+        """Record the distinct labels in y (N,). Only rows where the mask `counted` is True add to the class counts."""
         rows = dict.fromkeys(y.unique().to_pylist(), 0)
         labels, counts = y.filter(pa.array(counted)).value_counts().flatten()
         counted_rows = dict(zip(labels.to_pylist(), (times * counts.to_numpy()).tolist(), strict=True))

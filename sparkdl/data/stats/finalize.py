@@ -107,7 +107,7 @@ def _fit_target_scale(spec: DataSpec, stats: Stats) -> TargetScale | None:
 
 
 def _fit_encoder(packing: PackingSpec, stats: Stats, known: Preparation | None) -> TableEncoder:
-    """Fit a tabular encoder, or reuse or extend the `known` encoder of an existing model."""
+    """Fit the tabular feature encoder. When fine-tuning, reuse or extend the initial model's encoder (`known`)."""
     columns = packing.features.table
     if isinstance(known, TableEncoder) and not known.grows:
         return known
@@ -140,7 +140,10 @@ def _normalize_channels(spec: DataSpec, mean: tuple[float, ...], std: tuple[floa
 
 
 def _check_rows(stats: Stats, packing: PackingSpec) -> str:
-    """Return a summary of the tolerated invalid rows. Raise DataError for other invalid rows, or if none is left."""
+    """Return a summary of the invalid rows that `handle_invalid` permits.
+
+    Raise DataError if there are other invalid rows, or if no usable row remains.
+    """
     text = format_row_errors(stats, packing)
     if text is not None:
         raise DataError(text)

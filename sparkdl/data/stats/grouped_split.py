@@ -1,4 +1,4 @@
-"""Correction of a validation split that puts all keys on one side, which is likely when there are few keys."""
+"""Repair a grouped split that leaves the training or validation set empty, as can happen with few groups."""
 
 from __future__ import annotations
 
@@ -19,13 +19,19 @@ MARGIN = 1e-15  # covers the rounding of 64-bit positions to floats
 
 
 class OneSidedSplitError(DataError):
-    """All keys fell on one side of the split. The validation fraction `fraction` moves one key to the other side."""
+    """A grouped split put all groups in the training set, or all in the validation set.
+
+    `fraction` is an adjusted validation fraction that moves one group to the empty set.
+    """
 
     fraction: float
 
 
 def check_grouped_split(spec: DataSpec, extent: tuple[float, float]) -> None:
-    """Raise DataError if several keys all fall on one side. `extent` is their lowest and highest split position."""
+    """Raise DataError if a split of several groups leaves the training or validation set empty.
+
+    `extent` holds the lowest and highest of the groups' hash values, scaled to [0, 1].
+    """
     low, high = extent
     if spec.defaults_version == 1 or low >= high or low < spec.valid_fraction <= high:
         return
@@ -36,7 +42,10 @@ def check_grouped_split(spec: DataSpec, extent: tuple[float, float]) -> None:
 
 
 def write_with_validation(write: Callable[[DataSpec], T], spec: DataSpec) -> T:
-    """Write shards with `write(spec)`. If that leaves one side of a grouped split empty, repeat with one key moved."""
+    """Write shards by calling `write(spec)`.
+
+    If a grouped split leaves the training or validation set empty, retry with one group moved to that set.
+    """
     try:
         return write(spec)
     except OneSidedSplitError as e:

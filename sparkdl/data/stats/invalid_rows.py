@@ -15,7 +15,14 @@ EXCERPT = 80  # characters of a value that a message shows
 
 
 class RowProblem(NamedTuple):
-    """A problem that affects `rows` rows. Its first example, `text`, is in row `row` of partition `place`."""
+    """The number of rows with one kind of invalid value, and the first example.
+
+    Attributes:
+        rows: Number of affected rows.
+        place: Partition that contains the example.
+        row: Index of the example within that partition.
+        text: The example, formatted for a message.
+    """
 
     rows: int
     place: int
@@ -29,7 +36,9 @@ Key = TypeVar("Key")
 
 
 class InvalidRows:
-    """Collects the invalid rows of a batch that begins at row `start` of partition `place`.
+    """Collects the invalid rows of one batch.
+
+    `place` is the batch's partition, and `start` is the index of its first row within that partition.
 
     Attributes:
         bad: Mask (N,) of the unusable rows.
@@ -44,7 +53,15 @@ class InvalidRows:
         self._partition, self._start = place, start
 
     def add(self, column: str, reason: str, rows: Array, text: object, keep: bool = False) -> None:
-        """Record a problem in `rows` (sorted, distinct indices), with an example `text`. `keep` leaves them usable."""
+        """Record that some rows have an invalid value in a column.
+
+        Args:
+            column: Name of the column.
+            reason: Why the values are invalid.
+            rows: Sorted, distinct row indices.
+            text: An example value for the error message.
+            keep: Whether the rows remain usable.
+        """
         if len(rows) == 0:
             return
         if not keep:
@@ -56,12 +73,12 @@ class InvalidRows:
         merge_problems(self.found, {(column, reason): finding})
 
     def measure(self, column: str, lengths: Array, rows: Array) -> None:
-        """Count the sample `lengths` of the given rows (sorted indices)."""
+        """Count how many rows have each array length, to report inconsistent shapes. `rows` must be sorted."""
         for length, first, count in zip(*np.unique(lengths, return_index=True, return_counts=True), strict=True):
             self.add_size(column, (int(length),), int(rows[first]), int(count))
 
     def add_size(self, column: str, shape: tuple[int, ...], row: int, count: int = 1) -> None:
-        """Record that `count` samples have this shape, the first of them in `row`."""
+        """Record how many samples of a column have the given shape. `row` is the index of the first such sample."""
         merge_problems(self.sizes, {(column, shape): RowProblem(count, self._partition, self._start + row, "")})
 
 

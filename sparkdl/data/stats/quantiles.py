@@ -28,7 +28,7 @@ class Sample:
         self._limit: np.uint64 | None = None  # only smaller hashes count
 
     def add(self, h: Array, x: Array) -> None:
-        """Offer rows x (N, D) with hashes h (N,) to the sample."""
+        """Add candidate rows x (N, D) with hashes h (N,). Only the rows with the smallest hashes are kept."""
         if self._limit is not None:
             kept = h < self._limit
             h, x = h[kept], x[kept]

@@ -169,7 +169,7 @@ class SparseVector(Kind):
 
 @dataclass(frozen=True)
 class PretrainedKind(Kind):
-    """Base class of the kinds that can use a pretrained encoder.
+    """Base class of the column types that can use a pretrained encoder: Text and Image.
 
     Once the driver has loaded the encoder, the kind carries it to the workers. It is not a field, so it is absent from
     comparisons and from JSON.
@@ -183,7 +183,10 @@ class PretrainedKind(Kind):
         super().__post_init__()
         object.__setattr__(self, "encoder", os.fspath(self.encoder))
         if not self.encoder and (self.is_tuned or self.revision):
-            raise InvalidValueError("tune and revision apply to a pretrained model. Name one in encoder.")
+            raise InvalidValueError(
+                "tune and revision apply to a pretrained model. "
+                "Name one in encoder, as a Hugging Face model name or a local folder."
+            )
 
     @property
     def is_tuned(self) -> bool:
@@ -192,16 +195,16 @@ class PretrainedKind(Kind):
 
     @property
     def is_frozen(self) -> bool:
-        """Whether an encoder converts each value to a vector while the data is read."""
+        """Whether the column uses a pretrained encoder with fixed weights, applied once while reading the data."""
         return bool(self.encoder) and not self.is_tuned
 
     @property
     def is_loaded(self) -> bool:
-        """Whether this object carries its encoder."""
+        """Whether the pretrained encoder has been loaded and attached to this column type."""
         return "_loaded" in vars(self)
 
     def with_encoder(self, encoder: Encoder) -> Self:
-        """Return an equal kind that carries the loaded `encoder`."""
+        """Return a copy of this column type with the loaded pretrained encoder attached."""
         new = replace(self)
         vars(new)["_loaded"] = encoder
         return new
@@ -307,7 +310,10 @@ def has_same_encoding(a: Kind, b: Kind) -> bool:
 
 
 def infer(name: str, kind: pa.DataType) -> Kind:
-    """Infer a column's kind from its Arrow type. Raises DataError for lists and unsupported types."""
+    """Infer a column's encoding, such as Number or Category, from its Arrow type.
+
+    Raise DataError for lists and unsupported types.
+    """
     if is_number(kind):
         return Number()
     if is_text(kind):

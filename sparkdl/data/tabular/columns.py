@@ -1,4 +1,4 @@
-"""Resolution of tabular feature columns: their kind, their value type and their field in a packed record."""
+"""Determine the encoding, value type and storage dtype of each tabular feature column."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class TableColumn:
 
     @property
     def is_variable(self) -> bool:
-        """Whether values vary in length, so that the record holds only a header. See `data.text.values`."""
+        """Whether values vary in length, like text, and are therefore stored outside the row's fixed-size record."""
         return isinstance(self.kind, Text | Image | SparseVector)
 
     @property
@@ -51,7 +51,10 @@ class TableColumn:
 
 
 def resolve_column(name: str, kind: pa.DataType, declared: Kind | None, numbers: Number | None) -> TableColumn:
-    """Resolve a column from its declared kind, or else from its Arrow type. Raises DataError if they conflict."""
+    """Determine a feature column's encoding from the user's declaration, or else from its Arrow type.
+
+    Raise DataError if the declared encoding does not support the Arrow type.
+    """
     kind = logical_type(kind)
     chosen = declared or infer(name, kind)
     if declared is None and numbers is not None and isinstance(chosen, Number):
@@ -79,7 +82,7 @@ def resolve_column(name: str, kind: pa.DataType, declared: Kind | None, numbers:
 def check_sources(
     old: Sequence[TableColumn], new: Sequence[TableColumn], then: str, *, digit_strings: Collection[str] = ()
 ) -> tuple[TableColumn, ...]:
-    """Return the `new` columns, adjusted so that their categories are read as the same type as in the `old` columns.
+    """Adjust the columns of new data so that categorical values are read with the types they had in training.
 
     Args:
         old: Columns of the training data.

@@ -101,7 +101,7 @@ class TableEncoder:
 
     @property
     def kinds(self) -> dict[str, Kind]:
-        """The kind of each column, by name."""
+        """The encoding of each column, such as Number or Category, by column name."""
         return {column.name: column.kind for column in self.columns}
 
     @property
@@ -141,7 +141,10 @@ class TableEncoder:
         return {**self.kinds, **bounds}
 
     def _encode_with_payloads(self, x: Array) -> Array:
-        """Encode the output of `attach_payloads`. In plain records, all variable-length values are missing."""
+        """Encode rows that include variable-length columns, such as text, images or sparse vectors.
+
+        If x holds only fixed-size records, all variable-length values are treated as missing.
+        """
         attached = x.dtype.hasobject
         records = (x["record"].copy() if attached else x).view(self._record_dtype)
         values = split_payloads(self.columns, records, x["payload"] if attached else np.full(len(x), b"", object))
@@ -187,7 +190,7 @@ Preparation = Preprocess | TableEncoder  # converts stored rows to network input
 
 
 def match_model(packing: PackingSpec, preprocess: Preparation | None) -> PackingSpec:
-    """Adjust a packing to read tabular columns as the types seen in training, or raise DataError."""
+    """Adjust a PackingSpec to read tabular columns with their training types. Raise DataError on a mismatch."""
     if not isinstance(preprocess, TableEncoder) or not packing.features.table:
         return packing
     digit_strings = [

@@ -204,7 +204,10 @@ class TimeFeature(Feature):
 
     @classmethod
     def fit(cls, column: TableColumn, times: Array, legacy: bool = False) -> TimeFeature:
-        """Fit the trend to a sample of training times (N,). With `legacy`, there is no trend by default."""
+        """Fit the trend feature, a time's rank within the training period, to sampled timestamps (N,).
+
+        If `legacy` is true, the trend feature is off by default, as in earlier releases.
+        """
         kind = cast(Time, column.kind)
         trend = kind.parts in DEFAULT_PARTS and not legacy if kind.trend is None else kind.trend
         varies = len(times) > 0 and times.min() < times.max()
@@ -212,7 +215,7 @@ class TimeFeature(Feature):
 
     @property
     def ranks(self) -> Array:
-        """The encoded trend at each knot."""
+        """The value of the trend feature at each stored quantile of the training timestamps."""
         return np.linspace(-TREND_BOUND, TREND_BOUND, len(self.knots))
 
     @property
@@ -237,7 +240,7 @@ class TimeFeature(Feature):
 
 
 def _locate_in_cycle(times: Array, part: str) -> Array:
-    """Return the position of each time within the cycle `part`, such as hours since midnight for "hour"."""
+    """Return each timestamp's position within a calendar cycle, such as hours since midnight for "hour"."""
     day = times.astype("datetime64[D]")
     minutes = (times - day).astype(np.int64) / MINUTE
     if part == "minute":

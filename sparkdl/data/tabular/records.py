@@ -60,7 +60,10 @@ class EncodedCategories(NamedTuple):
 def pack_records(
     columns: Sequence[TableColumn], batch: pa.RecordBatch, missing: Sequence[str], found: InvalidRows
 ) -> tuple[Array, dict[str, EncodedCategories]]:
-    """Pack a batch into records (N,), and also return its categorical columns. Invalid rows are added to `found`."""
+    """Convert a batch to one fixed-size record per row. Return the records and the categorical columns.
+
+    `found` collects the invalid rows.
+    """
     x, categories = np.zeros(batch.num_rows, record_type(columns)), dict[str, EncodedCategories]()
     for i, column in enumerate(columns):
         values, target = normalize_layout(batch.column(column.name)), x[f"f{i}"]
@@ -82,7 +85,10 @@ def pack_records(
 
 
 def _require_missing(column: TableColumn, values: pa.Array, problems: InvalidRows) -> pa.Array:
-    """Return nulls for a column of an unsuitable type, such as pandas' all-NaN floats. Report any actual values."""
+    """Read a column of the wrong type as all nulls, and report each non-missing value as invalid.
+
+    This accepts empty columns, which pandas stores as all-NaN floats.
+    """
     nothing = pa.nulls(len(values))
     if pa.types.is_floating(values.type):
         wanted = "list" if isinstance(column.kind, Categories | Steps) else "string"

@@ -92,7 +92,10 @@ class TableStats:
             self.missing[column.name] = self.missing.get(column.name, 0) + times * int(np.count_nonzero(empty))
 
     def add_embeddings(self, columns: Sequence[TableColumn], x: Array, payloads: Array) -> None:
-        """Add the outputs of frozen encoders, given records x (N,) and their payloads (N,)."""
+        """Update the means and variances of the embeddings that frozen pretrained encoders produced.
+
+        x (N,) holds the rows' fixed-size records, and `payloads` (N,) their variable-length bytes.
+        """
         for i, vectors in split_payloads(columns, x, payloads).items():
             if isinstance(kind := columns[i].kind, PretrainedKind) and kind.is_frozen:
                 matrix = np.frombuffer(b"".join(vectors), np.float32).reshape(-1, kind.get_encoder().dim)
@@ -148,7 +151,7 @@ class TableStats:
 
 
 def _encode_codes(stored: Array) -> EncodedCategories:
-    """Dictionary-encode stored category codes, using the codes (as int64) in place of the original values."""
+    """Dictionary-encode category hashes as int64, for rows whose original values are no longer available."""
     codes, which = np.unique(stored, return_inverse=True)
     has_missing = int(len(codes) > 0 and codes[0] == 0)
     return EncodedCategories(pa.array(codes[has_missing:].view(np.int64)), which.reshape(stored.shape) - has_missing)

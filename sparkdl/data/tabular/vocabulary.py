@@ -201,7 +201,10 @@ class Vocabulary:
 
     @cached_property
     def accepts_integers(self) -> bool:
-        """Whether the string values include numbers, all spelled as integers print, such as "7" but not "07"."""
+        """Whether integer input can be matched to this string vocabulary.
+
+        The vocabulary must contain numeric strings, all in canonical form, such as "7" but not "07".
+        """
         numbers = self.values.filter(pc.match_substring_regex(self.values, NUMBER))
         return bool(pc.all(pc.match_substring_regex(numbers, r"^(0|-?[1-9]\d*)$")).as_py())
 

@@ -26,7 +26,10 @@ MIN_ID_ROWS = 100  # in fewer rows, all values may differ by chance
 def find_suspicious_columns(
     columns: Sequence[TableColumn], stats: TableStats, declared: Collection[str]
 ) -> Iterator[str]:
-    """Yield a warning for each suspicious column. The kinds of the `declared` columns are not questioned."""
+    """Yield a warning for each feature column that seems to have the wrong type or no information.
+
+    Columns whose type the user set explicitly (`declared`) get no warning about their type.
+    """
     numeric = (column.name for column in columns if isinstance(column.kind, Number))
     samples = dict(zip(numeric, stats.sample.x.T, strict=True))
     for column in columns:

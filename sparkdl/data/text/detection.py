@@ -27,7 +27,7 @@ UNSPACED_WORD = re.compile("[\u3040-\u30ff\u3400-\u9fff]{2}|[\u0e00-\u109f\u1780
 
 
 def is_detectable(dtype: pa.DataType) -> bool:
-    """Return whether the kind of a column of this type depends on its values."""
+    """Return whether a column of this Arrow type may hold free text or sparse vectors, and so needs sampling."""
     return is_text(logical_type(dtype)) or is_vector(logical_type(dtype))
 
 

@@ -27,7 +27,10 @@ def list_encoder_features(info: DataInfo) -> list[EncoderFeature]:
 
 
 def load_encoders(spec: DataSpec) -> DataSpec:
-    """Return a spec whose column kinds hold the encoders that they name. Raise ConfigError if one cannot be loaded."""
+    """Load the pretrained encoders that a data spec names, and return a spec with the encoders attached.
+
+    Raise ConfigError if an encoder cannot be loaded.
+    """
     loaded: dict[Kind, Kind] = {}  # columns with equal kinds share one encoder
     for name, kind in spec.columns.items():
         if isinstance(kind, PretrainedKind) and kind.encoder and not kind.is_loaded and kind not in loaded:
@@ -36,7 +39,7 @@ def load_encoders(spec: DataSpec) -> DataSpec:
 
 
 def pack_encoders(info: DataInfo) -> dict[str, Array]:
-    """Return the tensors that make a saved model self-contained. Each name starts with the encoder's number."""
+    """Serialize the pretrained encoders as tensors to save with a model. Names start with the encoder's index."""
     return {
         f"{number}/{name}": tensor
         for number, encoder in enumerate(drop_tuned_weights(info).encoders.values())
@@ -45,7 +48,7 @@ def pack_encoders(info: DataInfo) -> dict[str, Array]:
 
 
 def restore_encoders(info: DataInfo, tensors: Mapping[str, Array] | None) -> DataInfo:
-    """Attach the encoders to a description that was read from JSON.
+    """Attach the pretrained encoders to a DataInfo that was loaded from JSON.
 
     Args:
         info: The stored description.

@@ -1,4 +1,4 @@
-"""Fitted encoders that turn the payloads of variable-length columns into network inputs."""
+"""Fitted encoders that convert stored text, images and sparse vectors to network inputs."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class NgramFeature(Feature):
 
 @dataclass(frozen=True, eq=False)
 class VectorFeature(Feature):
-    """Encodes a sparse vector as a bag, compressing each value v in proportion to sign(v) log(1 + |v|)."""
+    """Encodes a sparse vector for EmbeddingBag, with each value v scaled in proportion to sign(v) log(1 + abs(v))."""
 
     @property
     def part(self) -> Input:
@@ -66,7 +66,9 @@ class VectorFeature(Feature):
 
 @dataclass(frozen=True, eq=False)
 class EncoderFeature(Feature):
-    """Gives the standardized output of a frozen encoder, or the token IDs or pixels for an encoder that is trained.
+    """Produces the network input for a column with a pretrained encoder.
+
+    The input is the standardized embedding if the encoder is frozen, or token IDs or pixels if it is fine-tuned.
 
     Attributes:
         revision: Commit hash of the pretrained model, or a hash of its folder.
@@ -84,7 +86,7 @@ class EncoderFeature(Feature):
 
     @property
     def kind(self) -> PretrainedKind:
-        """The column's kind, which names the encoder."""
+        """The column's Text or Image configuration, which names the pretrained encoder."""
         return cast(PretrainedKind, self.column.kind)
 
     @property

@@ -35,7 +35,7 @@ TEXT_ROWS, IMAGE_ROWS = 2048, 64  # rows that are processed at once
 
 
 class _Values(NamedTuple):
-    """One column's payloads, the exactly reproducible bytes that identify them, and a mask of the truncated rows."""
+    """A variable-length column: each row's bytes to store, its bytes to hash, and whether it was truncated."""
 
     payloads: Sequence[bytes]
     identities: Sequence[bytes]
@@ -50,7 +50,9 @@ def max_batch_rows(columns: Sequence[TableColumn]) -> int | None:
 def pack_payloads(
     columns: Sequence[TableColumn], batch: pa.RecordBatch, missing: Sequence[str], problems: InvalidRows, records: Array
 ) -> Array | None:
-    """Write the headers into `records` (N,), and return each row's concatenated payloads as an object array (N,).
+    """Serialize a batch's text, image and sparse vector columns to one byte string per row (N,).
+
+    Each value's hash and size are written to the fixed-size `records` (N,), in place.
 
     Return None if no column varies in length. Invalid rows are added to `problems`.
     """
@@ -68,7 +70,7 @@ def pack_payloads(
 
 
 def split_payloads(columns: Sequence[TableColumn], records: Array, payloads: Array) -> dict[int, Array]:
-    """Split the result of `pack_payloads` into an object array (N,) of bytes per column index."""
+    """Split each row's concatenated variable-length values by column. Return bytes (N,) by column index."""
     by_column, starts = {}, np.zeros(len(records), np.uint64)
     for i, column in enumerate(columns):
         if column.is_variable:

@@ -102,7 +102,7 @@ class LaunchMonitor:
                 self._loop.save()  # rank 0 has its answer and trains on
 
     def _poll_backend(self) -> None:
-        """Pass the progress of the start to the supervisor."""
+        """Ask the backend how many workers have started, and inform the supervisor."""
         if self._job_over:
             return
         if self._cancelled:

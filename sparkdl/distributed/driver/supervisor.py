@@ -50,7 +50,7 @@ Action = SendMessage | Abort | Cancel | Finish
 
 @dataclass
 class _Timestamps:
-    """The time at which `tick` first observed each condition, or None if it has not."""
+    """The times at which the supervisor first saw each launch event, or None for events still to come."""
 
     started: float | None = None
     connected: float | None = None
@@ -60,7 +60,9 @@ class _Timestamps:
 
 
 class Supervisor:
-    """Supervise one launch. Events go in through the methods, and `tick` returns the actions that are due.
+    """State machine that detects worker failures and timeouts in one launch of the workers.
+
+    Its methods record events, and `tick` returns the actions that the driver must take.
 
     Args:
         size: Number of ranks.
@@ -156,7 +158,7 @@ class Supervisor:
         self._first_failure = self._first_failure or Abort(rank, f"rank {rank} failed: {reason}")
 
     def _check_start(self, now: float, progress: StartProgress, stopping: bool) -> list[Action]:
-        """Bound the wait for ranks that start one by one, and release the slots of a partial start."""
+        """Enforce the start timeout, and release the task slots if only some of the ranks have started."""
         if self.all_connected or self._first_failure is not None or self._cancelled or self._job_over:
             return []
         if self._since.started is None or progress.queued:
@@ -195,7 +197,7 @@ class Supervisor:
                 self._mark_lost(rank, f"it has not connected within {self._connect_timeout_s:g} s of the first")
 
     def _build_replies(self, stop_reason: str | None) -> list[Action]:
-        """Acknowledge a reported state if one is pending. Otherwise forward a new stop request."""
+        """Build the messages for rank 0: an acknowledgement of its state snapshot, or else a new stop request."""
         if self._answer_due:
             self._answer_due, self._stop_sent = False, stop_reason is not None
             return [SendMessage(MessageKind.GO, {"stop": stop_reason})]

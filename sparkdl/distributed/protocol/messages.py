@@ -31,7 +31,7 @@ __all__ = [
 
 
 class MessageKind(StrEnum):
-    """The kind of a message. The comments name the values that it carries."""
+    """The type of a message between the driver and a worker."""
 
     KERNELS = "kernels"  # the fields of a `KernelStatus`; from every rank, before and after training
     HELLO = "hello"  # host, pid: the rank has connected

@@ -71,7 +71,8 @@ class Wire:
         if magic != _MAGIC or text_bytes > MAX_TEXT_BYTES or array_bytes > self._max_bytes:
             raise WireError(
                 f"a message from {self._peer} begins with {magic!r} and announces {text_bytes:,} + {array_bytes:,} "
-                f"bytes; at most {MAX_TEXT_BYTES:,} + {self._max_bytes:,} are accepted"
+                f"bytes (header + arrays). Messages must begin with {_MAGIC!r}, and "
+                f"at most {MAX_TEXT_BYTES:,} + {self._max_bytes:,} are accepted"
             )
         text = self._read_exactly(text_bytes, timeout_s)
         try:
@@ -128,7 +129,10 @@ def _parse_header(text: bytearray) -> tuple[str, dict[str, Any], list[tuple[str,
 def _nbytes(dtype: str, shape: list[int]) -> int:
     valid_shape = len(shape) <= MAX_AXES and all(isinstance(n, int) and n >= 0 for n in shape)
     if dtype not in _DTYPES or not valid_shape or math.prod(n or 1 for n in shape) > MAX_ENTRIES:
-        raise InvalidValueError(f"unsupported array dtype {dtype!r} or shape {shape}")
+        raise InvalidValueError(
+            f"unsupported array dtype {dtype!r} or shape {shape}. Arrays in messages must have a numeric dtype, "
+            f"at most {MAX_AXES} axes and at most {MAX_ENTRIES:,} elements"
+        )
     return math.prod(shape) * np.dtype(dtype).itemsize
 
 

@@ -23,7 +23,10 @@ __all__ = ["ShardedOptimizerStep", "clip_segments", "slice_bounds"]
 
 
 def slice_bounds(optimizer: Optimizer, layout: Layout, size: int, whole: bool = False) -> tuple[int, ...]:
-    """Compute the size + 1 shard boundaries, aligned to tensors for `whole` or a layer-wise optimizer."""
+    """Compute the size + 1 boundaries that divide the parameters among the ranks.
+
+    No tensor is split if `whole` is true or the optimizer works layer by layer.
+    """
     n = layout.num_trainable
     even = [n * r // size for r in range(size + 1)]
     if isinstance(optimizer, ElementwiseRule) and not whole:
@@ -71,7 +74,7 @@ class ShardedOptimizerStep:
 
 
 def clip_segments(layout: Layout, own: slice) -> list[Segment]:
-    """Clip the trainable segments to the range `own`, with offsets relative to its start."""
+    """Return the parts of the trainable parameters inside this rank's shard, with shard-relative offsets."""
     parts = []
     for s in layout.trainable_segments:
         start, stop = max(s.start, own.start), min(s.stop, own.stop)

@@ -78,7 +78,7 @@ class WorkerJob:
     parts: tuple[int, ...] = ()
 
     def reports_partition(self, rank: int) -> bool:
-        """Return whether `rank` is the first replica of its partition, which reports it to the driver."""
+        """Return whether this rank sends its model partition to the driver. Only the first replica does."""
         return bool(self.parts) and self.parts.index(self.parts[rank]) == rank
 
 

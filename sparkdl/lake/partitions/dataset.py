@@ -98,7 +98,7 @@ class LakeTable:
         return replace(trained, partitions=tuple(partitions))
 
     def rows(self, seen: Manifest, window: Window, *, info: DataInfo | None = None) -> WindowRows:
-        """Select the rows of a window by a hash of `data.key`, or of all model columns.
+        """Split the selected partitions into training and holdout rows by hashing `data.key`, or all model columns.
 
         The held-out rows are the same in every run, while the replayed rows differ from run to run.
         """
@@ -150,7 +150,7 @@ class LakeTable:
         self._source.close()
 
     def _open_window(self, seen: Manifest, window: Window) -> tuple[DataFrame, Callable[[Collection[str]], DataFrame]]:
-        """Return the fresh rows and a function that selects partitions, caching sources that are costly to reread."""
+        """Return the new partitions' rows and a function that reads given partitions. Slow sources are cached."""
         is_text = isinstance(self._source, FileSource) and self._source.is_text
         if seen.kind in ("files", "sql") and not is_text:  # query results are cached already
             return self._source.read(seen, window.fresh), partial(self._read, seen)

@@ -118,7 +118,7 @@ class Manifest:
         return replace(self, partitions=tuple(p._replace(rows=rows.get(p.value, p.rows)) for p in self.partitions))
 
     def plus(self, newer: Manifest, values: Collection[str]) -> Manifest:
-        """Build a child version's manifest by adding the partitions `values` of `newer` to this one.
+        """Return a copy of this manifest with partitions added from a newer one. `values` selects the partitions.
 
         Partitions that were deleted from the lake stay listed and are marked `gone`, since the weights still reflect
         them.

@@ -17,7 +17,7 @@ EXAMPLES = {"date": "2013-02-01", "timestamp": "2013-02-01 05:00:00", "int": "6"
 
 
 def parse_value(text: str, kind: PartitionType, what: str = "the value") -> date | datetime | int | str:
-    """Parse a partition value as type `kind`. If it is invalid, raise a DataError that calls it `what`."""
+    """Parse a partition value as the given type, or raise DataError. `what` names the value in the message."""
     text = text.strip()
     try:
         if kind == "date" and (match := DATE.fullmatch(text)):

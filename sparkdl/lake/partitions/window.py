@@ -16,7 +16,7 @@ OLDER = 10  # maximum number of older partitions used to measure forgetting
 
 @dataclass(frozen=True)
 class Window:
-    """The partitions of a retraining run by role, as sorted values.
+    """The data partitions that a retraining run uses for training and for evaluation, as sorted values.
 
     Attributes:
         train: Partitions trained on in full, apart from held-out rows: `fresh` plus the lookback.
@@ -106,7 +106,7 @@ def _take_last(values: Sequence[str], count: int) -> tuple[str, ...]:
 
 
 def _sample_evenly(values: tuple[str, ...]) -> tuple[str, ...]:
-    """Pick at most OLDER evenly spaced values."""
+    """Pick a limited number (`OLDER`) of evenly spaced partition values."""
     count = min(OLDER, len(values))
     return tuple(values[(2 * i + 1) * len(values) // (2 * count)] for i in range(count))
 
@@ -121,7 +121,7 @@ def _explain_no_data(seen: Manifest, champion: Manifest | None, held_out: tuple[
 
 
 def _format_subject(values: tuple[str, ...]) -> str:
-    """Format partitions as the singular subject of a sentence."""
+    """Describe one or more partitions for the start of a warning message."""
     return f"partition {values[0]}" if len(values) == 1 else f"each of {_format_range(values)}"
 
 

@@ -29,7 +29,7 @@ MetricFunction = Callable[[int, Array], float | None]  # (model index, accumulat
 
 
 class Score(NamedTuple):
-    """A metric on the same `rows` for the candidate (`challenger`) and, if any, the production version."""
+    """One metric's value for the candidate model and for the production model, if any, on the same rows."""
 
     rows: int
     challenger: float
@@ -158,7 +158,7 @@ def apply_promotion_rules(verdict: Verdict, gains: Array | None, config: Evaluat
 
 
 def _violates_floor(part: Score, floor: float, sign: int) -> bool:
-    """Return whether the candidate misses the floor on a slice and is also worse than production there."""
+    """Return whether, on a data slice, the candidate is worse than both the required score and production."""
     regressed = part.champion is None or sign * (part.challenger - part.champion) < 0
     return sign * (part.challenger - floor) < 0 and regressed
 

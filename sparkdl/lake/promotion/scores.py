@@ -45,7 +45,7 @@ RESULT_SCHEMA = "dataset long, sums binary, slices string, unknown long"
 
 
 class Scores(NamedTuple):
-    """Accumulated sums of a `MetricSet` with `size` entries, for each of M models.
+    """The accumulated metric sums of the M models being compared, with `size` values per model.
 
     Attributes:
         buckets: (M, BUCKETS, size), by row hash. Rows with the same `data.key` share a bucket.
@@ -99,7 +99,7 @@ def accumulate_scores(
 
 
 def check_comparable(model: TrainedModel, label: str | tuple[str, ...] | None, metric: Metric | None) -> None:
-    """Raise ConfigError if a model trained on `label` could not be compared with `model` by `metric`."""
+    """Raise ConfigError if a new model with this label column and metric cannot be compared with `model`."""
     if model.data.spec.label != label:
         raise ConfigError(
             f"The production version predicts {model.data.spec.label!r}, but data.label is {label!r}. Use a different "
@@ -125,7 +125,9 @@ class _Evaluator:
         if others := {m.data.spec.label for m in models} - {primary.label}:
             raise ConfigError(f"models that predict {primary.label!r} and {others.pop()!r} cannot be compared.")
         if any(m.data.spec.tags != primary.tags for m in models):
-            raise ConfigError("models with different tags cannot be compared. Set data.tags, or a new registry.name.")
+            raise ConfigError(
+                "multi-label models with different tags cannot be compared. Set data.tags, or a new registry.name."
+            )
         shared_columns = {name: getattr(primary, name) for name in ("label", "weight", "key", "text", "target")}
         specs = tuple(replace(m.data.evaluation_spec, **shared_columns) for m in models)
         classes = tuple(dict.fromkeys(label for m in models for label in m.classes))
@@ -182,7 +184,7 @@ class _Evaluator:
         return Scores(self._sum_by_group(z, y, w, bucket, BUCKETS), slices, int((~has_label).sum()))
 
     def _encode_rows(self, chunk: pa.RecordBatch, start: int) -> list[LabelledRows]:
-        """Encode the usable rows for each model. Return an empty list if any model can use none of them."""
+        """Encode the valid rows for each model. Return an empty list if some model has no valid row."""
         encoded: list[LabelledRows] = []
         for i, (spec, scorer) in enumerate(zip(self.specs, self.models, strict=True)):
             if spec in self.specs[:i]:

@@ -72,13 +72,19 @@ class Lake(Protocol):
         """Update a version's manifest so that partitions rewritten with the same rows no longer count as changed."""
 
     def verify(self, seen: Manifest, window: Window, rows: Any) -> Manifest:
-        """Raise DataError if the window's row counts differ from the manifest. Return it with fingerprints added."""
+        """Check the row counts against the manifest, and return the manifest with content fingerprints added.
+
+        Raise DataError if a count differs.
+        """
 
     def rows(self, seen: Manifest, window: Window, *, info: DataInfo | None = None) -> Any:
-        """Return a window's `fresh`, `train`, `holdout` and `older` rows. `info` describes the parent's columns."""
+        """Return the new, training, holdout and older evaluation rows of the selected partitions.
+
+        `info` describes the columns of the model that training starts from.
+        """
 
     def check(self, rows: Any, window: Window, before: Mapping[str, Any] | None) -> CheckResults:
-        """Check the fresh rows against the configured limits and the parent version's statistics."""
+        """Validate the new rows against the configured limits and the previous model's training statistics."""
 
 
 @dataclass(frozen=True)
@@ -151,7 +157,10 @@ class RetrainRun:
         )
 
     def _find_previous_result(self) -> RetrainResult | None:
-        """Return the result of an earlier run for `as_of`, finishing it if it crashed after publishing."""
+        """Return the result of an earlier run for the same `as_of` partition, if there was one.
+
+        If that run crashed after publishing its model, complete its remaining steps first.
+        """
         if self.force:
             return None
         done = [record for record in find_records(self.registry, self.as_of) if record["decision"] in FINAL]
@@ -184,7 +193,10 @@ class RetrainRun:
         return parse_value(value, self.config.lake.type)
 
     def _prepare(self, champion: Version | None, start: Version | None) -> tuple[Manifest, Window, Any, CheckResults]:
-        """Plan and check the run. Return the new version's manifest, the window, its rows and the check results."""
+        """Select the partitions to train on and validate their data.
+
+        Return the new model's manifest, the selected partitions, their rows and the check results.
+        """
         config, before = self.config, self._read_json(start, MANIFEST)
         self.phases.begin("plan", f"{self.as_of}: listing the lake's partitions")
         seen = self.lake.manifest(self.as_of)
@@ -316,7 +328,7 @@ class RetrainRun:
 
 
 def _iter_partition_groups(window: Window) -> Iterator[tuple[str, tuple[str, ...]]]:
-    """Yield a window's partitions by role and by type of change."""
+    """Yield a run's partitions grouped by use, such as training or holdout, and by how they changed."""
     for name in ("train", "fresh", "replay", "holdout", "older"):
         yield name, getattr(window, name)
     yield from window.changes._asdict().items()

@@ -41,7 +41,7 @@ class LakeSource(Protocol):
         """
 
     def read_all(self, seen: Manifest) -> DataFrame:
-        """Read the input of `lake.sql`: at least all rows in the manifest's range, at its table version."""
+        """Read the table that `lake.sql` queries, as of the manifest. Rows outside its range may be included."""
 
     def close(self) -> None:
         """Release cached data. DataFrames that were already returned remain usable."""

@@ -81,7 +81,10 @@ class DeltaSnapshot:
 
 
 def _describe_file(root: str, action: Mapping[str, Any]) -> LakeFile:
-    """Convert an add action of the log. Stored manifests hash these fields, so their text must not change."""
+    """Convert an `add` entry of the Delta transaction log to a `LakeFile`.
+
+    Saved manifests contain hashes of these fields, so their format must not change.
+    """
     vector, rows = action.get("deletion_vector") or {}, action.get("num_records")
     state = ""
     if vector.get("storageType"):

@@ -56,7 +56,9 @@ def escape_sql(spark: SparkSession, sql: str, has_lake: bool) -> str:
 
 
 class QuerySource:
-    """`LakeSource` for `lake.table` or `lake.sql`. `base` provides `{lake}` unless that is a Spark table.
+    """Reads partitions from a Spark table (`lake.table`) or a SQL query (`lake.sql`).
+
+    `base` supplies the data for the query's `{lake}` placeholder, unless the placeholder is a Spark table.
 
     A run reads a query's result several times, so the result is persisted until `close`.
     """

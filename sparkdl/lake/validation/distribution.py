@@ -93,7 +93,7 @@ class CategoryCounts:
         return {} if self.others else {value: n for value, n in later.counts.items() if value not in self.counts}
 
     def compared(self, later: CategoryCounts) -> HistogramComparison:
-        """Compare with a later histogram on this one's most frequent categories, pooling the rest."""
+        """Compare this histogram with a later one. Categories that are rare in this one share a single bucket."""
         names = [*self.counts][:TOP_CATEGORIES]
         before, now = ([d.counts.get(name, 0) for name in names] for d in (self, later))
         rest = [d.rows - d.missing - sum(known) for d, known in ((self, before), (later, now))]

@@ -60,7 +60,11 @@ class DataProfile:
         self.counts = {name: Counts() for name in kinds.categories}
 
     def add(self, batch: pa.RecordBatch) -> None:
-        """Add a batch with the columns: partition value, row hash, numbers, categories, null flags of the others."""
+        """Add a record batch to the profile.
+
+        Its columns must be, in order: the partition value, the row hash, the numeric columns, the categorical columns,
+        and a null flag for each remaining column.
+        """
         values = batch.columns
         numbers, categories = values[2:][: len(self.kinds.numbers)], values[2 + len(self.kinds.numbers) :]
         for value, count in zip(
@@ -120,7 +124,10 @@ class DataProfile:
         return 1.0 - len(np.unique(self.sample.h)) / max(1, len(self.sample.h))
 
     def outside(self, name: str, low: float, high: float) -> float:
-        """Estimate the fraction of rows outside [low, high], counting at least one row if an extreme is outside."""
+        """Estimate from the sample the fraction of a column's values outside [low, high].
+
+        At least one row is counted if the column's minimum or maximum is out of range.
+        """
         j, total = self.kinds.numbers.index(name), max(1, self.rows.total())
         x = self.sample.x[:, j]
         share = float(np.mean((x < low) | (x > high))) if len(x) else 0.0
@@ -192,7 +199,10 @@ class Statistics:
 
 
 def group_columns(df: DataFrame, spec: DataSpec, target: str) -> ColumnGroups:
-    """Decide how to profile each feature and the label. `target` is the loss's: "classes" or "values"."""
+    """Sort the features and the label into numeric, categorical and other columns for profiling.
+
+    `target` is "classes" for classification or "values" for regression.
+    """
     types = dict(df.dtypes)
     detected = detect_kinds(df, [name for name in spec.features if name not in spec.columns], spec.missing)
     groups: dict[str, list[str]] = {"numbers": [], "categories": [], "others": []}

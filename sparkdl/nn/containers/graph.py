@@ -55,7 +55,7 @@ def merged_shape(how: str, shapes: Sequence[Shape]) -> Shape:
 
 
 def merge_cost(how: str, shapes: Sequence[Shape]) -> Cost:
-    """Return the per-sample cost of a merge. A single input costs nothing."""
+    """Estimate the per-sample cost of combining a node's inputs, for example by addition or concatenation."""
     n, k = math.prod(merged_shape(how, shapes)), len(shapes)
     if k == 1:
         return Cost()
@@ -67,7 +67,10 @@ def merge_cost(how: str, shapes: Sequence[Shape]) -> Cost:
 
 
 def merge(how: str, xs: Sequence[Array]) -> tuple[Array, Any]:
-    """Merge arrays with the operation `how` (see `Node`). Return the result and the cache for `merge_grad`."""
+    """Combine a node's input arrays. Return the result and the cache for the backward pass.
+
+    `how` names the operation, such as "add" or "concat". `Node` lists all operations.
+    """
     if len(xs) == 1:
         return xs[0], 1
     if how in CONCAT_AXES:
@@ -84,7 +87,7 @@ def merge(how: str, xs: Sequence[Array]) -> tuple[Array, Any]:
 
 
 def merge_grad(how: str, cache: Any, dy: Array) -> list[Array]:
-    """Return the gradient of each input of a merge."""
+    """Backpropagate through the operation that combined a node's inputs. Return one gradient per input."""
     if isinstance(cache, int) and cache == 1:
         return [dy]
     if how in CONCAT_AXES:
@@ -176,7 +179,11 @@ class Graph(Container):
         names = self._input_names() + [node.name for node in self.nodes]
         duplicates = [name for name, n in Counter(names).items() if n > 1]
         if duplicates or not self.nodes or not self.outputs:
-            fault = f"the name {duplicates[0]!r} is used twice" if duplicates else "needs nodes and outputs"
+            fault = (
+                f"the name {duplicates[0]!r} is used twice, but names must be unique"
+                if duplicates
+                else "needs nodes and outputs"
+            )
             raise InvalidValueError(f"Graph: {fault}.")
         known, layers = dict.fromkeys(self._input_names()), dict[str, None]()  # sets that keep their order
         for node in self.nodes:
@@ -206,7 +213,10 @@ class Graph(Container):
         return outs[0] if len(outs) == 1 else (sum(map(math.prod, outs)),)
 
     def own_cost(self, in_shape: Shape) -> Cost:
-        """Return the cost of the merges. Their depth is counted in `cost`, along each path."""
+        """Return the cost of combining node inputs (such as additions), excluding the layers themselves.
+
+        The critical path length is left out here, because `cost` computes it along each path.
+        """
         shapes, total = self._infer_shapes(in_shape), Cost()
         for node in self.nodes:
             total = total.in_parallel_with(merge_cost(node.merge, [shapes[name] for name in node.inputs]))
@@ -271,7 +281,10 @@ class Graph(Container):
         return np.concatenate([_flatten(dx) for dx in dxs], axis=1) if self.inputs else dxs[0]
 
     def _find_needed_grads(self, g: Grads, dx: bool) -> dict[str, bool]:
-        """Return whether each value needs a gradient, for the graph's input or for a trainable layer upstream."""
+        """Determine which node outputs need a gradient in the backward pass.
+
+        An output needs a gradient if it depends on a trainable layer, or on a graph input whose gradient is requested.
+        """
         needs_grad = dict.fromkeys(self._input_names(), dx)
         for node in self.nodes:
             needs_grad[node.name] = needs_gradient(g.get(_find_owner(node) or "", {})) or any(
@@ -301,7 +314,8 @@ class Graph(Container):
                     own = {name: tuple(spec.shape) for name, spec in layers[owner].specs(shape).items()}
                     if specs.setdefault(owner, own) != own:
                         raise InvalidValueError(
-                            f"shares parameters {specs[owner]}, but needs {own} for samples {shape}."
+                            f"shares parameters {specs[owner]}, but needs {own} for input shape {shape}. "
+                            "All uses of a shared layer must have the same parameter shapes."
                         )
                     shape = layers[owner].out_shape(shape)
             except ValueError as e:
@@ -332,7 +346,7 @@ class Graph(Container):
 
 
 class _SharedBuffers:
-    """Gradient accumulators by node, which average the buffer updates of a shared layer over its uses."""
+    """Averages the buffer updates (such as BatchNorm statistics) of layers that several nodes share."""
 
     def __init__(self, graph: Graph, shapes: Mapping[str, Shape], g: Grads) -> None:
         uses = Counter(owner for node in graph.nodes if (owner := _find_owner(node)))
@@ -347,11 +361,11 @@ class _SharedBuffers:
                 self.redirected[owner] = self._redirect_buffers(g[owner], buffers, uses[owner], "")
 
     def get_grads(self, owner: str) -> Grads:
-        """Return the gradient accumulators for the layer of the node `owner`."""
+        """Return the gradient accumulators of a node's layer. `owner` is the node's name."""
         return self.redirected[owner] if owner in self.redirected else self.g.get(owner, {})
 
     def flush(self) -> None:
-        """Add the averaged buffer updates to the real accumulators, in place."""
+        """Add the averaged buffer updates of shared layers to the model's gradient accumulators, in place."""
         for target, total, uses in self.moved:
             target += total / uses
 
@@ -369,7 +383,7 @@ class _SharedBuffers:
 
 
 def _find_owner(node: Node) -> str | None:
-    """Return the name of the node that owns this node's layer, or None if this node only merges."""
+    """Return the name of the node whose parameters this node uses, or None if this node has no layer."""
     return node.name if node.layer is not None else node.shares
 
 

@@ -300,7 +300,7 @@ def _parallel_cost(container: Container, in_shape: Shape) -> Cost:
 
 
 def _owns_output(body: Layer) -> bool:
-    """Return whether a layer's output is a new array that no cache refers to, so that it can be overwritten."""
+    """Return whether a layer's output is safe to overwrite: a new array that the backward pass does not need."""
     while isinstance(body, Sequential) and body.layers:
         body = body.layers[-1]
     return isinstance(body, (*NEW_OUTPUT_LAYERS, BatchNorm))

@@ -88,7 +88,10 @@ def out_size(layer: str, in_shape: Shape, win: Window) -> Pair:
 
 
 def find_unmasked(x: Array, mask_value: float | None) -> Array | None:
-    """Return a mask (N, T) that is False where a whole step of x (N, T, D) equals `mask_value`, if one is set."""
+    """Return a mask (N, T) that is False at the padding steps of x (N, T, D).
+
+    A time step is padding if all its features equal `mask_value`. Without a `mask_value`, nothing is masked.
+    """
     keep: Array | None = None if mask_value is None else (x != mask_value).any(axis=2)
     return keep
 

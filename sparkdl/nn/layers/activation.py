@@ -98,7 +98,7 @@ class Softmax(Layer):
         return soft.softmax_grad(cache, dy)
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Count the maximum, subtraction, exponential, sum and division over the last axis."""
+        """Estimate the forward cost per sample: a maximum, subtraction, exponential, sum and division."""
         k = self.out_shape(in_shape)[-1]
         return add_memory_cost(
             self, in_shape, Cost(work=math.prod(in_shape[:-1]) * (5 * k - 2), depth=2 * reduction_depth(k) + 3)
@@ -120,7 +120,7 @@ class LogSoftmax(Layer):
         return soft.log_softmax_grad(cache, dy)
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Count the maximum, exponential, sum, logarithm and two subtractions over the last axis."""
+        """Estimate the forward cost per sample: a maximum, exponential, sum, logarithm and two subtractions."""
         k = self.out_shape(in_shape)[-1]
         return add_memory_cost(
             self, in_shape, Cost(work=math.prod(in_shape[:-1]) * (5 * k - 1), depth=2 * reduction_depth(k) + 4)
@@ -130,7 +130,9 @@ class LogSoftmax(Layer):
 def _require_last_axis(layer: Layer, in_shape: Shape) -> Shape:
     """Return `in_shape`, or raise ValueError if samples are scalars."""
     if not in_shape:
-        raise InvalidValueError(f"{layer} normalizes over the last axis of (N, ..., K); got samples of shape ().")
+        raise InvalidValueError(
+            f"{layer} normalizes over the last axis of (N, ..., K); got samples of shape (). Add a feature axis."
+        )
     return in_shape
 
 

@@ -62,7 +62,7 @@ class MultiHeadAttention(Layer):
         check_sequence("MultiHeadAttention", in_shape)
         if in_shape[1] % self.heads or in_shape[1] < 1:
             raise InvalidValueError(
-                f"MultiHeadAttention(heads={self.heads}): the width D must be a multiple of heads; samples are "
+                f"MultiHeadAttention(heads={self.heads}): the width D must be a multiple of heads; got input shape "
                 f"{tuple(in_shape)}."
             )
         return in_shape
@@ -75,7 +75,7 @@ class MultiHeadAttention(Layer):
         return specs
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Count the projections and the attention, including masked steps."""
+        """Estimate the forward cost per sample of the projections and attention, including padding steps."""
         t, d = self.out_shape(in_shape)
         inner = attention_cost(self.heads, t, t, d)
         outer = dot_product_cost(3 * t * d, d, self.bias).then(inner).then(dot_product_cost(t * d, d, self.bias))
@@ -169,7 +169,10 @@ class PositionalEncoding(Layer):
         check_sequence("PositionalEncoding", x.shape[1:])
         P = p["P"] if self.learned else sinusoids(x.shape[1], x.shape[2]).astype(x.dtype)
         if P.shape != x.shape[1:]:
-            raise InvalidValueError(f"PositionalEncoding learned positions for {P.shape}; got x of shape {x.shape}.")
+            raise InvalidValueError(
+                f"PositionalEncoding learned positions for {P.shape}; got x of shape {x.shape}. "
+                "The input must have the same sequence length and width."
+            )
         keep = find_unmasked(x, self.mask_value)
         return fill_masked(x + P, keep, self.mask_value), keep
 

@@ -142,7 +142,7 @@ class MemberMean(Loss):
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         if len(out_shape) < 2:
             raise InvalidValueError(
-                f"MemberMean takes outputs (K, ...) of K members; the net gives {tuple(out_shape)}."
+                f"MemberMean takes outputs (K, ...) of K ensemble members; the net gives {tuple(out_shape)}."
             )
         try:
             self.loss.check(out_shape[1:], classes, target_shape)

@@ -134,7 +134,7 @@ class Conv2D(Layer):
         win = image_window("Conv2D", in_shape, self.kernel, self.stride, self.padding, self.dilation)
         if in_shape[2] % self.groups:
             raise InvalidValueError(
-                f"Conv2D(groups={self.groups}): the channels must be a multiple of groups; samples are {in_shape}."
+                f"Conv2D(groups={self.groups}): the channels must be a multiple of groups; got input shape {in_shape}."
             )
         return win
 
@@ -197,7 +197,8 @@ class Conv2DTranspose(Layer):
         size = self._output_size((in_shape[0], in_shape[1]))
         if min(size) < 1:
             raise InvalidValueError(
-                f"Conv2DTranspose: padding {self.padding} crops all of the output of samples {in_shape}."
+                f"Conv2DTranspose: padding {self.padding} crops all of the output of samples {in_shape}. "
+                "Reduce the padding."
             )
         return (*size, self.filters)
 
@@ -229,7 +230,7 @@ class Conv2DTranspose(Layer):
         return conv2d_transpose_grad_data(dy, p["W"], win, self.groups) if ctx.dx else dy
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Count one multiplication and one addition for each pair of input value and weight."""
+        """Estimate the forward cost per sample: one multiply-add for each pair of input value and weight."""
         win = self._window((1, 1))
         madds = math.prod(in_shape) * math.prod(win.kernel) * self.filters // self.groups
         # The elements of a window that meet in one output lie stride / gcd(stride, dilation) apart.
@@ -242,7 +243,7 @@ class Conv2DTranspose(Layer):
         if in_shape[2] % self.groups:
             raise InvalidValueError(
                 f"Conv2DTranspose(groups={self.groups}): the channels must be a multiple of groups; "
-                f"samples are {in_shape}."
+                f"got input shape {in_shape}."
             )
 
     def _output_padding(self) -> Pair:

@@ -124,7 +124,7 @@ class Conv3D(Layer):
         _check_volume("Conv3D", in_shape)
         if in_shape[3] % self.groups:
             raise InvalidValueError(
-                f"Conv3D(groups={self.groups}): the channels must be a multiple of groups; samples are {in_shape}."
+                f"Conv3D(groups={self.groups}): the channels must be a multiple of groups; got input shape {in_shape}."
             )
         options = {"kernel": self.kernel, "stride": self.stride, "dilation": self.dilation}
         k, s, d = (_to_triple("Conv3D", name, value) for name, value in options.items())

@@ -64,10 +64,15 @@ class CrossAttention(Layer):
 
     def out_shape(self, in_shape: Shape) -> Shape:
         check_sequence("CrossAttention", in_shape)
-        if in_shape[0] <= self.queries or in_shape[1] % self.heads or in_shape[1] < 1:
+        if in_shape[0] <= self.queries:
             raise InvalidValueError(
-                f"CrossAttention(heads={self.heads}, queries={self.queries}) needs more steps than queries, and a "
-                f"width that is a multiple of heads; samples are {tuple(in_shape)}."
+                f"CrossAttention(queries={self.queries}) needs more steps than queries, because the context sequence "
+                f"follows the queries in the input; got input shape {tuple(in_shape)}."
+            )
+        if in_shape[1] % self.heads or in_shape[1] < 1:
+            raise InvalidValueError(
+                f"CrossAttention(heads={self.heads}) needs a width that is a multiple of heads; "
+                f"got input shape {tuple(in_shape)}."
             )
         return self.queries, in_shape[1]
 
@@ -78,7 +83,7 @@ class CrossAttention(Layer):
         return specs | ({name: ParamSpec((n,), Zeros()) for name, n in biases.items()} if self.bias else {})
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Count the projections and the attention, including masked steps."""
+        """Estimate the forward cost per sample of the projections and attention, including padding steps."""
         (t, d), keys = self.out_shape(in_shape), in_shape[0] - self.queries
         projections = dot_product_cost(t * d, d, self.bias).in_parallel_with(
             dot_product_cost(2 * keys * d, d, self.bias)
@@ -125,7 +130,10 @@ class CrossAttention(Layer):
         return np.concatenate(parts, axis=1)
 
     def _heads(self, like: Array, *arrays: Array) -> list[Array]:
-        """Split each array (N * T, K * D) into K views (N, heads, T, D / heads). `like` is (N, T, D)."""
+        """Split projections (N * T, K * D) into attention heads: K views of shape (N, heads, T, D / heads).
+
+        `like` supplies the sizes (N, T, D).
+        """
         return [part for rows in arrays for part in split_heads(rows, like.shape, self.heads)]
 
 

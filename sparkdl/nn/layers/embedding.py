@@ -75,7 +75,7 @@ class Embedding(Layer):
         return {} if self.padding_idx else {"E": range(math.prod(in_shape))}
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Count only the memory traffic of the rows that are looked up."""
+        """Estimate the forward cost per sample: the memory traffic of the embeddings that are looked up."""
         rows = math.prod(in_shape)
         return Cost(moved=rows + 2 * rows * self.dim, parameters=self.size * self.dim)
 

@@ -94,7 +94,7 @@ class GroupNorm(Layer):
     def out_shape(self, in_shape: Shape) -> Shape:
         if _require_channels(self, in_shape)[-1] % self.groups:
             raise InvalidValueError(
-                f"GroupNorm(groups={self.groups}): the channels must be a multiple of groups; samples are "
+                f"GroupNorm(groups={self.groups}): the channels must be a multiple of groups; got input shape "
                 f"{tuple(in_shape)}."
             )
         return in_shape
@@ -160,14 +160,14 @@ class RMSNorm(Layer):
         return dx.reshape(dy.shape)
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Count the mean square, the square root, the division and the scaling."""
+        """Estimate the forward cost per sample: a mean square, square root, division and scaling."""
         rows, n = math.prod(in_shape[:-1]), self.out_shape(in_shape)[-1]
         work, depth = rows * (3 * n + 2), reduction_depth(n) + 5
         return add_memory_cost(self, in_shape, Cost(work=work + rows * n * self.affine, depth=depth + self.affine))
 
 
 def _cost(layer: LayerNorm | GroupNorm, in_shape: Shape, rows: int, n: int) -> Cost:
-    """Return the cost of normalizing `rows` groups of `n` values each."""
+    """Estimate the forward cost of a normalization layer. `rows` is the number of groups and `n` their size."""
     work, depth = rows * (5 * n + 2), 2 * reduction_depth(n) + 7
     return add_memory_cost(
         layer, in_shape, Cost(work=work + 2 * rows * n * layer.affine, depth=depth + 2 * layer.affine)

@@ -115,7 +115,7 @@ class BatchNorm(Layer):
         return batch_norm_grad(x, dy, mean, inv, scale, sums, n, gate)
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Count one multiplication and one addition per element, as at evaluation."""
+        """Estimate the inference cost per sample: one multiplication and one addition per element."""
         return add_memory_cost(self, in_shape, Cost(work=2 * math.prod(self.out_shape(in_shape)), depth=2))
 
     def _uses_batch_stats(self, p: Params, ctx: Ctx) -> bool:

@@ -1,4 +1,4 @@
-"""A transformer encoder over packed sequences, which computes no padding.
+"""A transformer encoder that packs sequences together, so that no computation is spent on padding.
 
 The tokens of all sequences form one matrix (R, D), sorted by sequence length. Dense layers and LayerNorm work on that
 matrix directly. Attention runs once per group of equally long sequences, so it needs no mask.
@@ -130,7 +130,7 @@ class PackedTransformer(Layer):
         return specs
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Count the blocks' matrix products and attention for a sequence of the maximum length."""
+        """Estimate the forward cost of the transformer blocks for a sequence of the maximum length."""
         tokens, total = self._max_tokens(in_shape), Cost()
         for inputs, outputs in self.projections.values():
             total = total.then(dot_product_cost(tokens * outputs, inputs, bias=True))
@@ -168,7 +168,10 @@ class PackedTransformer(Layer):
 
 
 def _reseed(ctx: Ctx, seed: int, keep: bool) -> Ctx:
-    """Create a chunk's context. It has no communication hooks, because workers differ in their number of chunks."""
+    """Create the pass context for one chunk of a batch, with its own random seed.
+
+    The context has no communication hooks, because workers differ in their number of chunks.
+    """
     return Ctx(ctx.train, np.random.default_rng(seed) if seed else None, keep=keep)
 
 
@@ -273,7 +276,7 @@ class _Pass:
         return self._project_grad(p["qkv"], dqkv, g["qkv"])
 
     def _iter_groups(self, *packed: Array) -> Iterator[list[Array]]:
-        """For each group of n sequences of length T, yield views (n, heads, T, d) of all projections in `packed`."""
+        """Yield per-head views (n, heads, T, d) of the packed arrays, for each group of n sequences of length T."""
         start = 0
         for length, count in zip(*np.unique(self.lengths, return_counts=True), strict=True):
             rows, shape = slice(start, start + count * length), (count, length, self.net.width)

@@ -54,7 +54,7 @@ class Parameter(Layer):
         return np.broadcast_to(np.zeros((), dy.dtype), cache)
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Count only the parameter's size, since the output is a view."""
+        """Return a cost with the parameter count and no arithmetic, since the output is a view."""
         return Cost(parameters=int(np.prod(self.shape, dtype=np.int64)))
 
 
@@ -75,7 +75,7 @@ class Expand(Layer):
         old, new = (1,) * (len(self.shape) - len(in_shape)) + tuple(in_shape), tuple(self.shape)
         if len(old) != len(new) or any(a not in (1, b) for a, b in zip(old, new, strict=True)):
             raise InvalidValueError(
-                f"Expand({self.shape}) only repeats along axes of length 1; samples are {tuple(in_shape)}."
+                f"Expand({self.shape}) only repeats along axes of length 1; got input shape {tuple(in_shape)}."
             )
         return new
 

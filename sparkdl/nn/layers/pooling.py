@@ -174,7 +174,10 @@ class GlobalAvgPool(Layer):
 
 
 def _window(layer: MaxPool2D | AvgPool2D, in_shape: Shape) -> tuple[Window, Pads]:
-    """Return the pooling window, whose padding includes the `ceil_mode` overhang, and the padding without it."""
+    """Return the pooling window and the padding that the user requested.
+
+    The window's own padding also includes the extra end padding that `ceil_mode` needs.
+    """
     name = type(layer).__name__
     size = pair(f"{name}: size", layer.size)
     stride = size if layer.stride is None else layer.stride

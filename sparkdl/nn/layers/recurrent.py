@@ -37,7 +37,7 @@ CellState = tuple[Array, ...]
 
 @dataclass(frozen=True)
 class Cell(ABC):
-    """The recurrence of one layer in one direction.
+    """Base class of RNN cells, which compute one recurrent layer in one direction.
 
     Its K gates are concatenated in the input weights W (D, K H), the recurrent weights U (H, K H) and the bias b (K
     H,).
@@ -192,7 +192,10 @@ def _project(x: Array, p: Params) -> Array:
 
 
 def _project_grad(x: Array, dG: Array, p: Params, g: Grads, wanted: bool) -> Array:
-    """Accumulate the gradients of W and b into `g`. Return the input gradient if `wanted`."""
+    """Backpropagate through the input projection `x W + b`, accumulating the parameter gradients in `g`.
+
+    The input gradient is computed only if `wanted` is true.
+    """
     rows = _flatten_steps(dG)
     add_product(get_accumulator(g, "W"), _flatten_steps(x).T, rows)
     if "b" in p:
@@ -203,7 +206,7 @@ def _project_grad(x: Array, dG: Array, p: Params, g: Grads, wanted: bool) -> Arr
 
 
 class _Steps(NamedTuple):
-    """Input of a cell stack: x (T, N, D), the padding mask `keep` (T, N, 1), and one dropout mask per cell."""
+    """Input of stacked RNN cells: x (T, N, D), the padding mask `keep` (T, N, 1) and each cell's dropout mask."""
 
     x: Array
     keep: Array | None
@@ -216,7 +219,10 @@ class _Steps(NamedTuple):
 
 
 class _Segment(NamedTuple):
-    """Time steps [start, stop) of a cell stack, with their initial states and, unless recomputed, their caches."""
+    """Values saved for backpropagation through the time steps [start, stop) of stacked RNN cells.
+
+    The initial states are always saved. Activations are saved unless the backward pass recomputes them.
+    """
 
     start: int
     stop: int
@@ -225,7 +231,7 @@ class _Segment(NamedTuple):
 
 
 class _Pass(NamedTuple):
-    """The cache of one cell stack run in one direction."""
+    """Values saved for the backward pass after running stacked RNN cells in one direction."""
 
     steps: _Steps
     segments: list[_Segment]
@@ -257,7 +263,8 @@ class _Recurrent(Layer):
         Dropout(self.dropout)  # checks the rate
         if self.dropout and self.layers == 1:
             raise InvalidValueError(
-                f"{name}(dropout={self.dropout}) acts between layers, but layers is 1. Put Dropout after it?"
+                f"{name}(dropout={self.dropout}) acts between layers, but layers is 1. "
+                "Use at least 2 layers, or a separate Dropout layer."
             )
 
     @property
@@ -269,7 +276,7 @@ class _Recurrent(Layer):
         check_sequence(type(self).__name__, in_shape)
         if in_shape[0] < 1:
             raise InvalidValueError(
-                f"{type(self).__name__} needs sequences of at least one step; samples are {in_shape}."
+                f"{type(self).__name__} needs sequences of at least one step; got input shape {in_shape}."
             )
         width = self._width
         return (in_shape[0], width) if self.return_sequences else (width,)
@@ -284,7 +291,10 @@ class _Recurrent(Layer):
         return specs
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Count all time steps. Stacked layers overlap on the critical path unless they are bidirectional."""
+        """Estimate the forward cost per sample over all time steps.
+
+        Stacked layers overlap on the critical path unless they are bidirectional.
+        """
         self.out_shape(in_shape)
         steps, total, depths = in_shape[0], Cost(), list[int]()
         for layer in range(self.layers):
@@ -343,7 +353,7 @@ class _Recurrent(Layer):
         return [f"l{layer}", f"l{layer}_reverse"] if self.bidirectional else [f"l{layer}"]
 
     def _groups(self) -> list[list[list[str]]]:
-        """Return the cell names, indexed by sequential group, then direction, then position in the stack.
+        """Group the RNN cells into stacks that run together. Return their names as `names[group][direction][layer]`.
 
         Unidirectional layers form one stack, so a segment can be recomputed from its initial states alone. A
         bidirectional layer needs the whole output of the layer below, so each is its own group.
@@ -355,7 +365,9 @@ class _Recurrent(Layer):
     def _run_stack(
         self, p: Params, names: Sequence[str], steps: _Steps, keep_outputs: bool
     ) -> tuple[Array, Array, _Pass]:
-        """Run a cell stack. Return its outputs (T, N, H) in its own time order, its final h and its cache.
+        """Run stacked RNN cells in one direction. Return the outputs, the final hidden state and the cache.
+
+        The outputs (T, N, H) are in processing order, which is reversed for the backward direction.
 
         If `keep_outputs` is False, only the last segment's outputs are returned.
         """
@@ -374,7 +386,7 @@ class _Recurrent(Layer):
     def _backprop_stack(
         self, p: Params, names: Sequence[str], run: _Pass, dy: Array | None, dlast: Array | None, g: Grads, dx: bool
     ) -> Array:
-        """Backpropagate through a cell stack. Return the input gradient in input order if `dx` is set.
+        """Backpropagate through stacked RNN cells. If `dx` is true, return the input gradient in input order.
 
         `dy` is the output gradient in the stack's time order and `dlast` the gradient of its final h. None means zero.
         """
@@ -416,7 +428,10 @@ class _Recurrent(Layer):
         return x, after, caches
 
     def _bounds(self, steps: int) -> list[tuple[int, int]]:
-        """Split time into segments at each truncation point and, if recomputing, every sqrt(T) steps."""
+        """Split the time axis into segments for the backward pass.
+
+        A segment ends wherever truncated BPTT cuts the gradient and, with `recompute`, every sqrt(T) steps.
+        """
         lengths = [self.truncate or steps, math.ceil(math.sqrt(steps)) if self.recompute else steps]
         cuts = sorted({0, steps} | {at for length in lengths for at in range(0, steps, length)})
         return list(itertools.pairwise(cuts))

@@ -74,7 +74,10 @@ class Crop2D(Layer):
         rows, cols = _parse_borders("Crop2D", self.crop)
         h, w = in_shape[0] - sum(rows), in_shape[1] - sum(cols)
         if min(h, w) < 1:
-            raise InvalidValueError(f"Crop2D(crop={self.crop}) leaves nothing of samples of shape {tuple(in_shape)}.")
+            raise InvalidValueError(
+                f"Crop2D(crop={self.crop}) leaves nothing of samples of shape {tuple(in_shape)}. "
+                "The crop must be smaller than the image."
+            )
         return h, w, in_shape[2]
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, None]:
@@ -153,7 +156,7 @@ class UpSample2D(Layer):
         return (nearest_grad if self.mode == "nearest" else bilinear_grad)(dy, self._factors())
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Count one linear interpolation per axis in bilinear mode. Nearest mode only copies."""
+        """Estimate the forward cost per sample: one interpolation per axis if bilinear, otherwise only a copy."""
         y = self.out_shape(in_shape)
         if self.mode == "nearest":
             return add_memory_cost(self, in_shape, Cost())

@@ -59,7 +59,8 @@ class Reshape(Layer):
         size, known = math.prod(in_shape), math.prod(n for n in self.shape if n != -1)
         if size % known if -1 in self.shape else size != known:
             raise InvalidValueError(
-                f"Reshape({self.shape}) does not fit the {size} entries of samples {tuple(in_shape)}."
+                f"Reshape({self.shape}) does not fit the {size} entries of samples {tuple(in_shape)}. "
+                "Both shapes must have the same number of elements."
             )
         return tuple(size // known if n == -1 else n for n in self.shape)
 
@@ -93,7 +94,7 @@ class Permute(Layer):
     def out_shape(self, in_shape: Shape) -> Shape:
         if len(in_shape) != len(self.order):
             raise InvalidValueError(
-                f"Permute({self.order}) expects {len(self.order)} axes; samples are {tuple(in_shape)}."
+                f"Permute({self.order}) expects {len(self.order)} axes; got input shape {tuple(in_shape)}."
             )
         return tuple(in_shape[i] for i in self.order)
 
@@ -132,7 +133,10 @@ class Slice(Layer):
     def out_shape(self, in_shape: Shape) -> Shape:
         n = len(range(_get_axis_length(self, self.axis, in_shape))[self._range])
         if n == 0:
-            raise InvalidValueError(f"{self} leaves nothing of samples of shape {tuple(in_shape)}.")
+            raise InvalidValueError(
+                f"{self} leaves nothing of samples of shape {tuple(in_shape)}. "
+                "The slice must select at least one element."
+            )
         return _replace_size(in_shape, self.axis, n)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Shape]:
@@ -208,7 +212,7 @@ class Pad(Layer):
 
     def __post_init__(self) -> None:
         if min(self.before, self.after) < 0:
-            raise InvalidValueError(f"{self}: the numbers of new entries must be at least 0.")
+            raise InvalidValueError(f"{self}: the padding sizes (before and after) must be at least 0.")
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return _replace_size(

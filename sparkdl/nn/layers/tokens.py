@@ -120,13 +120,13 @@ class FeatureTokens(Layer):
 
     @cached_property
     def _columns(self) -> tuple[Array, Array]:
-        """The positions in a row of the embedded columns, and those of the linearly projected columns."""
+        """Two sets of positions in an input row: the embedded features and the linearly projected features."""
         inner = np.repeat(self._is_embedded, [part.width for part in self.inputs])
         return np.flatnonzero(inner), np.flatnonzero(~inner)
 
     @cached_property
     def _starts(self) -> Array:
-        """The first row in `values/W` of each linearly projected column."""
+        """For each linearly projected feature, the index of its first row in the projection matrix `values/W`."""
         widths = [part.width for part, inner in zip(self.inputs, self._is_embedded, strict=True) if not inner]
         return np.cumsum([0, *widths], dtype=np.intp)[:-1]
 

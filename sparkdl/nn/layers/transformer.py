@@ -84,7 +84,7 @@ class TransformerBlock(Container):
     def forward_parts(
         self, parts: Mapping[str, Any], p: Params, x: Array, ctx: Ctx
     ) -> tuple[Array, tuple[Array | None, dict[str, Any]]]:
-        """Run the forward pass with the sublayers `parts`, such as tensor-parallel shards."""
+        """Run the forward pass with the given sublayers, which may be tensor-parallel shards."""
         caches, keep = dict[str, Any](), find_unmasked(x, self.mask_value)
 
         def run(name: str, x: Array) -> Array:

@@ -45,7 +45,9 @@ def check_weights(loss: str, given: Any) -> Any:
 def resolve_class_weights(
     loss: str, weights: Any, classes: Sequence[Any], counts: Sequence[int] | None
 ) -> tuple[float, ...]:
-    """Resolve the result of `check_weights` to one weight per class. "balanced" needs the row `counts`.
+    """Convert validated class weights to one number per class, in class order.
+
+    "balanced" weights require `counts`, the number of rows per class.
 
     Raises:
         ValueError: If a label is unknown or repeated, or a class has no weight.
@@ -68,7 +70,7 @@ def resolve_class_weights(
                 f"{loss} has a weight for {given!r}, which is not one of the classes {_format_labels(classes)}."
             )
         if label in by_label:
-            raise InvalidValueError(f"{loss} has two weights for the label {label!r}.")
+            raise InvalidValueError(f"{loss} has two weights for the label {label!r}. List each label once.")
         by_label[label] = weight
     missing = [label for label in classes if label not in by_label]
     if missing:

@@ -92,7 +92,7 @@ class Joint(Loss):
                 f"{len(weights)} weights."
             )
         if not all(0 <= c < math.inf for c in weights):
-            raise InvalidValueError(f"Joint(weights={weights}): must be finite and at least 0.")
+            raise InvalidValueError(f"Joint(weights={weights}): each weight must be finite and at least 0.")
         for name, value in (("losses", losses), ("shapes", shapes)):
             object.__setattr__(self, name, value)
         object.__setattr__(self, "weights", None if self.weights is None else weights)

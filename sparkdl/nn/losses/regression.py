@@ -25,7 +25,7 @@ class ScaledLoss(Loss):
 
     @abstractmethod
     def rescale(self, mean: Sequence[float], std: Sequence[float]) -> Loss:
-        """Return the loss for targets with these means and standard deviations."""
+        """Return a copy of this loss that is scaled to targets with the given means and standard deviations."""
 
 
 @dataclass(frozen=True)
@@ -85,7 +85,9 @@ class Quantile(ScaledLoss):
 
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         if tuple(target_shape or ()) not in ((), (1,)):
-            raise InvalidValueError(f"Quantile needs a single target; got shape {target_shape}. Fit one model each.")
+            raise InvalidValueError(
+                f"Quantile needs a single target; got shape {target_shape}. Fit one model per target."
+            )
         if tuple(out_shape) != (count := len(self.levels),):
             raise InvalidValueError(
                 f"Quantile needs one output per quantile; the net gives {tuple(out_shape)}. End it in Dense({count})."

@@ -78,7 +78,8 @@ class Standardized(Loss):
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         if math.prod(out_shape) != len(self.std):
             raise InvalidValueError(
-                f"Standardized has {len(self.std)} targets, but the net gives {tuple(out_shape)} per row."
+                f"Standardized has {len(self.std)} targets, but the net gives {tuple(out_shape)} per row. "
+                "The network must have one output per target."
             )
         try:
             self.loss.check(out_shape, classes, target_shape)
@@ -87,7 +88,10 @@ class Standardized(Loss):
 
     @cached_property
     def _units(self) -> Array:
-        """For each target, the loss of an error of one standard deviation relative to an error of 1."""
+        """Per-target factors that convert the loss from standardized units to the original units.
+
+        Each factor is the loss at an error of one standard deviation, divided by the loss at an error of 1.
+        """
         deviation, one = self._terms(np.array([self.std, np.ones(len(self.std))]))[0]
         return np.where((deviation > 0) & (one > 0), deviation / np.where(one > 0, one, 1.0), 1.0)
 
@@ -109,7 +113,7 @@ def standardized(loss: Loss, mean: Sequence[float], std: Sequence[float]) -> Los
 
 
 def can_standardize(loss: Loss) -> bool:
-    """Return whether `standardized` supports a loss."""
+    """Return whether a loss supports training on standardized regression targets."""
     return loss.of_errors or isinstance(unwrap_loss(loss), ScaledLoss)
 
 

@@ -24,7 +24,10 @@ PAD_MODES = {"reflect": "reflect", "edge": "replicate", "wrap": "circular"}
 
 
 def _isolate_axis(r: Reader, x: Tensor, axis: int) -> tuple[Tensor, int]:
-    """Make an ONNX axis correspond to one sample axis. Return the tensor and the index of that sample axis."""
+    """Rearrange a tensor's storage so that the given ONNX axis is a single array axis.
+
+    Return the tensor and the index of that array axis, not counting the batch axis.
+    """
     group = x.axes[axis]
     if len(group) != 1 or 0 in group:
         x = r.tensors.move_axes_last(x, [axis])
@@ -32,7 +35,7 @@ def _isolate_axis(r: Reader, x: Tensor, axis: int) -> tuple[Tensor, int]:
 
 
 def select_indices(r: Reader, x: Tensor, axis: int, which: Sequence[int]) -> Tensor:
-    """Select the indices `which` along an axis, with a Slice layer if they are evenly spaced."""
+    """Add a layer that selects the given indices along an axis. Evenly spaced indices use a Slice layer."""
     n = r.tensors.sizes(x)[axis]
     if list(which) == list(range(n)):
         return x

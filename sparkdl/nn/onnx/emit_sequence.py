@@ -132,7 +132,10 @@ def _reorder_gates(a: Array, layout: GateLayout, h: int) -> Array:
 
 
 def _stack_biases(p: Params, layout: GateLayout, h: int) -> Array:
-    """Concatenate the input and recurrent biases in ONNX gate order. Only a GRU's last gate has the latter."""
+    """Concatenate the input and recurrent biases in ONNX gate order.
+
+    The recurrent bias is zero, except for the candidate gate of a GRU.
+    """
     input_bias = np.concatenate([p["b"][k * h : (k + 1) * h] for k in layout.gates])
     recurrent_bias = np.zeros_like(input_bias)
     if "bU" in p:

@@ -19,7 +19,10 @@ FLOAT, INT64 = 1, 7  # ONNX element types
 
 
 def emit_tabular_input(w: Writer, shape: Inputs) -> Value:
-    """Concatenate the named features to x (N, width), adding a graph input for each one not in `w.parts`."""
+    """Emit nodes that concatenate the tabular features into one tensor (N, width).
+
+    A graph input is added for each feature that the graph does not compute yet.
+    """
     for part in shape.parts:
         if part.name not in w.parts:
             w.parts[part.name] = w.input(part.name, part.shape, INT64 if part.size else FLOAT)
@@ -54,7 +57,7 @@ def _emit_embedding(w: Writer, layer: TableEmbedding, p: Params, x: Value, path:
 
 
 def _split_features(w: Writer, layer: TableEmbedding, x: Value) -> dict[str, Value]:
-    """Return the embedding's inputs by name: the graph's own features, or column ranges split from x."""
+    """Return the ONNX tensor of each tabular feature by name, splitting x by column if necessary."""
     if x.name == w.whole:
         return w.parts
     widths = [part.width for part in layer.inputs]

@@ -68,7 +68,10 @@ def attention(heads: int, width: int, causal: bool) -> Any:
 
 
 def _build_function(name: str, inputs: Sequence[str], steps: Sequence[Step], attributes: Sequence[str] = ()) -> Any:
-    """Build a FunctionProto with the output "y". `attributes` only serve `from_onnx` to restore the layer."""
+    """Build an ONNX FunctionProto whose output is named "y".
+
+    `attributes` do not affect the computation. `from_onnx` reads them to restore the original layer.
+    """
     onnx = import_onnx()
     nodes = [onnx.helper.make_node(op, ins, [out], name=out, **options) for op, ins, out, options in steps]
     versions = [onnx.helper.make_opsetid("", OPSET)]

@@ -209,7 +209,10 @@ def _assemble_network(reader: Reader, ys: Sequence[Tensor]) -> Imported:
 
 
 def _name_nodes(nodes: Sequence[Node], pattern: str) -> dict[str, str]:
-    """Name each node by `pattern`, using its kind, its position and its count among nodes of that kind."""
+    """Generate node names from a format string.
+
+    `pattern` may use the node's layer type, its position in the graph and its index among nodes of that type.
+    """
     names, count = {}, Counter[str]()
     for place, node in enumerate(nodes):
         kind = node.merge if node.layer is None else config_name_of(type(node.layer))

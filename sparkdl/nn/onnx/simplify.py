@@ -29,7 +29,10 @@ class _Nodes:
         self.consumers = Counter(name for node in nodes for name in node.inputs) + Counter(outputs)
 
     def find_producer(self, node: Node | None, kind: type[Layer] | tuple[type[Layer], ...]) -> Node | None:
-        """Return the producer of `node`'s only input, if it has the layer type `kind` and no other consumer."""
+        """Return the node that computes this node's only input, if the two nodes can be fused.
+
+        The producing node must have a layer of type `kind` and no other consumer.
+        """
         producer = self.by_name.get(node.inputs[0]) if node and len(node.inputs) == 1 else None
         return (
             producer if producer and isinstance(producer.layer, kind) and self.consumers[producer.name] == 1 else None

@@ -28,7 +28,9 @@ INDEPENDENCE_RULE = "samples must be computed independently"
 
 
 class Tensor(NamedTuple):
-    """A view of the array (N, *shape) whose ONNX axis i merges the array axes `axes[i]`, outermost first.
+    """An ONNX tensor, represented as a view of a batch-first sparkdl array (N, *shape).
+
+    `axes[i]` is the group of array axes that together form ONNX axis i, outermost first.
 
     Array axis 0 is the batch axis. It occurs in no group if the ONNX tensor is unbatched. An empty group is an axis of
     length 1.
@@ -45,7 +47,10 @@ class Tensor(NamedTuple):
 
 
 class Tensors:
-    """Operations on tensor views, which add layers to `net` as needed. `rows` is the traced batch size."""
+    """ONNX tensor operations, implemented by adding layers to the network being imported.
+
+    `rows` is the batch size used for tracing.
+    """
 
     def __init__(self, net: Network, rows: int) -> None:
         self.net, self.rows = net, rows
@@ -64,7 +69,9 @@ class Tensors:
         return Tensor(*y, x.axes)
 
     def rearrange(self, x: Tensor, parts: Sequence[tuple[int, ...]]) -> Tensor:
-        """Change the storage so that sample axis j merges the current array axes `parts[j]`.
+        """Permute and reshape the array behind an ONNX tensor.
+
+        `parts[j]` lists the current array axes that are merged into the new non-batch axis j.
 
         The ONNX view stays the same. `parts` must include every axis longer than 1. An empty group adds an axis of
         length 1.
@@ -83,7 +90,10 @@ class Tensors:
         return Tensor(*y, axes)
 
     def move_axes_last(self, x: Tensor, axes: Sequence[int], alone: bool = False) -> Tensor:
-        """Change the storage so that these ONNX axes are the last sample axes, or the only ones if `alone`."""
+        """Rearrange the array behind a tensor so that the given ONNX axes come last.
+
+        If `alone` is true, they must be the only axes besides the batch axis.
+        """
         axes = [axis % len(x.axes) for axis in axes]
         parts = [x.axes[axis] for axis in axes]
         if any(0 in part for part in parts):
@@ -105,7 +115,7 @@ class Tensors:
         return y._replace(axes=tuple(groups))
 
     def in_order(self, x: Tensor) -> Tensor:
-        """Change the storage so that the sample axes are the non-batch ONNX axes, in ONNX order."""
+        """Rearrange the array behind a tensor to batch-first, with the remaining axes in ONNX order."""
         if any(0 in group[1:-1] for group in x.axes):
             raise InvalidValueError(f"{INDEPENDENCE_RULE}, but the batch axis is merged between two other axes.")
         kept = [i for i, group in enumerate(x.axes) if group != (0,)]
@@ -140,7 +150,10 @@ class Tensors:
         return Tensor(*self._expand_samples(x.samples, tuple(shape)), x.axes)
 
     def broadcast(self, xs: Sequence[Tensor], own: Sequence[int] = ()) -> list[Tensor]:
-        """Broadcast tensors to a common shape and storage. The axes in `own` keep their lengths and come last."""
+        """Broadcast tensors to a common shape and memory layout.
+
+        `own` lists the axes to exclude from broadcasting. These axes keep their lengths and are stored last.
+        """
         rank = max(len(x.axes) for x in xs)
         xs, own = [x._replace(axes=((),) * (rank - len(x.axes)) + x.axes) for x in xs], [axis % rank for axis in own]
         sizes = [self.sizes(x) for x in xs]
@@ -163,7 +176,7 @@ class Tensors:
         return Tensor(*self.net.merge(how, [x.samples for x in xs]), xs[0].axes)
 
     def array_like(self, array: Array, x: Tensor) -> Array:
-        """Rearrange a constant that broadcasts to x's ONNX shape so that it broadcasts to x's stored samples."""
+        """Convert a constant from ONNX axis order to the axis order in which x is stored, for broadcasting."""
         sizes, whole = (1,) * (len(x.axes) - array.ndim) + array.shape, self.sizes(x)
         if len(sizes) != len(whole) or any(n not in (1, m) for n, m in zip(sizes, whole, strict=True)):
             raise InvalidValueError(f"a constant of shape {array.shape} cannot be broadcast to {whole}")
@@ -181,7 +194,10 @@ class Tensors:
         return array.reshape([lengths.get(axis, 1) for axis in range(1, len(x.shape) + 1)])
 
     def constant_like(self, array: Array, x: Tensor, learned: bool) -> Tensor:
-        """Turn a result of `array_like` into a tensor with the shape and storage layout of x."""
+        """Add a constant to the network as a tensor with the shape and memory layout of x.
+
+        The constant must already be in the axis order in which x is stored.
+        """
         first = next((i for i, n in enumerate(array.shape) if n != 1), max(array.ndim - 1, 0))
         y = self.net.parameter(array.reshape(array.shape[first:]), learned)
         return Tensor(*self._expand_samples(y, x.shape), x.axes)
@@ -215,7 +231,10 @@ class Tensors:
         return Tensor(*self.net.reshape(x.samples, shape), axes)
 
     def _match_layout(self, x: Tensor, lead: Tensor, own: Sequence[int]) -> Tensor:
-        """Broadcast x to the shape and storage layout of `lead`, except along the axes in `own`."""
+        """Broadcast x to the shape and memory layout of a reference tensor, `lead`.
+
+        `own` lists the axes to exclude from broadcasting.
+        """
         x, k = self.move_axes_last(x, own), len(own)
         if x.axes == lead.axes and x.shape[: len(x.shape) - k] == lead.shape[: len(lead.shape) - k]:
             return x

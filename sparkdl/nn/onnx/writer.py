@@ -63,7 +63,10 @@ class Writer:
         return self.node(name, inputs, x.shape, x.order, domain=DOMAIN, **attributes)
 
     def weight(self, name: str, array: Array, exact: bool = False) -> str:
-        """Add an initializer unless the name exists, and return the name. Cast to float32 or int64 unless `exact`."""
+        """Add a constant tensor (an ONNX initializer) to the graph and return its name.
+
+        An existing tensor of that name is reused. Values are cast to float32 or int64 unless `exact` is true.
+        """
         if name not in self.weights:
             if not exact:
                 array = array.astype(np.float32) if array.dtype.kind == "f" else array.astype(np.int64)

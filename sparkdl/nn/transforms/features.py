@@ -23,7 +23,9 @@ __all__ = ["find_linear_head", "remove_head"]
 
 
 def remove_head(model: Model, params: Array) -> tuple[Model, Array]:
-    """Return a model, with its parameters, that outputs the flattened input (N, D) of the final dense layer.
+    """Turn a model into a feature extractor by removing its final dense layer.
+
+    Return the new model, which outputs flattened features (N, D), and its parameters.
 
     Parallel heads have their inputs concatenated. If the last layer with parameters is not dense, its output is used.
     """
@@ -65,7 +67,10 @@ def _cut(layer: Layer, in_shape: Shape) -> Layer:
 
 
 def _cut_graph(graph: Graph, in_shape: Shape) -> Graph:
-    """Walk back from the outputs, and make the first node with parameters on each path an output without its head."""
+    """Remove the final dense layer on each path to a graph output.
+
+    The last node with parameters on each path becomes an output of the new graph.
+    """
     shapes = {name: shape for name, _, shape in graph.children(in_shape)}
     uses = Counter(name for node in graph.nodes for name in (*node.inputs, node.shares))
     outputs, nodes = list(graph.outputs), []

@@ -57,7 +57,7 @@ def for_inference(model: Model, params: Array) -> tuple[Model, Array]:
 
 
 def _fold(layer: Layer, p: Params) -> Folded:
-    """Fold a layer recursively, and return it with its parameters under their new names."""
+    """Recursively merge adjacent sublayers for inference. Return the new layer and its renamed parameters."""
     if isinstance(layer, Sequential):
         parts = [_fold(part, p.get(_child_name(part, i), {})) for i, part in enumerate(layer.layers)]
         parts = list(_merge_neighbors(parts))
@@ -82,7 +82,7 @@ def _fold(layer: Layer, p: Params) -> Folded:
 
 
 def _merge_neighbors(parts: list[Folded]) -> Iterator[Folded]:
-    """Yield the layers of a Sequential with each foldable pair of neighbors merged."""
+    """Yield the layers of a Sequential, merging adjacent pairs such as a convolution and its BatchNorm."""
     last: Folded | None = None
     for layer, p in parts:
         if isinstance(layer, BatchNorm) and last and isinstance(last[0], LINEAR):
@@ -107,7 +107,10 @@ def _fold_batch_norm(linear: Params, norm: BatchNorm, p: Params) -> Params:
 
 
 def _fold_members(r: Array, p: Params) -> Params:
-    """Fold member scales r (K, D) into W (D, H) and b (H,), giving W (D, K * H) and b (K * H,)."""
+    """Merge the input scales r (K, D) of K ensemble members into the dense layer that follows them.
+
+    W (D, H) and b (H,) become W (D, K * H) and b (K * H,).
+    """
     members, inner = r.shape
     wide = {"W": (r.T[:, :, None] * p["W"][:, None]).reshape(inner, -1)}
     return wide | ({"b": np.tile(p["b"], members)} if "b" in p else {})

@@ -37,7 +37,7 @@ def quantize_model(model: Model, params: Array) -> tuple[Model, Array]:
 
 
 def int8_weights(net: Layer, in_shape: Shape, weights: Mapping[str, Array]) -> dict[str, Int8Matrix]:
-    """Quantize those of a network's `weights` that are worth it, and return them by name."""
+    """Quantize a network's large dense and attention matrices to int8, and return them by parameter name."""
     return {name: Int8Matrix.quantize(weights[name]) for name in _find_quantizable(net, in_shape) if name in weights}
 
 
@@ -66,7 +66,7 @@ def split_int8_tensors(tensors: Mapping[str, Array]) -> tuple[dict[str, Array], 
 
 
 def _find_quantizable(layer: Layer, in_shape: Shape, path: str = "") -> Iterator[str]:
-    """Yield the names of the weights worth quantizing. Shared layers appear once per use."""
+    """Yield the names of the weight matrices large enough to quantize. Shared layers appear once per use."""
     if isinstance(layer, Container):
         for child in layer.children(in_shape):
             yield from _find_quantizable(child.layer, child.in_shape, f"{path}{child.name}/")

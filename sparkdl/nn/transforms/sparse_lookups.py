@@ -32,7 +32,7 @@ def table_lookups(net: Layer, in_shape: Shape) -> Mapping[str, tuple[int, ...]]:
 
 
 class _InputTracer:
-    """Traces input positions through a network until a layer consumes them.
+    """Follows input columns through a network to find the columns that are used only as embedding indices.
 
     Attributes:
         tables: Positions used as indices, by embedding table.
@@ -44,7 +44,10 @@ class _InputTracer:
         self.values = set[int]()
 
     def trace(self, layer: Layer, entries: Array | None, path: str) -> Array | None:
-        """Trace input positions through a layer. Return those it passes on, or None if it computes new values."""
+        """Record how a layer uses the network's input columns.
+
+        Return the positions of the columns that the layer outputs unchanged, or None if it computes new values.
+        """
         if entries is None:
             return None
         if isinstance(layer, Parameter):  # uses only the batch size
@@ -66,7 +69,7 @@ class _InputTracer:
         return None
 
     def mark_as_values(self, *entries: Array | None) -> None:
-        """Record input positions that are used as values rather than as indices."""
+        """Record that the given input columns are used as numbers, not only as embedding indices."""
         for group in entries:
             self.values.update(() if group is None else group.reshape(-1).tolist())
 

@@ -81,7 +81,7 @@ def freeze(model: Model, params: Array, patterns: Sequence[str]) -> tuple[Model,
 
 
 def with_constants(model: Model, params: Array, values: Mapping[str, Array | Int8Matrix]) -> tuple[Model, Array]:
-    """Turn the parameters in `values` into constants. Return the model and its remaining parameters."""
+    """Freeze the named parameters at the given values. Return the new model and its remaining parameters."""
     views, frozen_model = model.layout.views(params), replace(model, constants=Constants(values) if values else None)
     vec = np.empty(frozen_model.layout.size, params.dtype)
     for name, view in frozen_model.layout.views(vec).items():

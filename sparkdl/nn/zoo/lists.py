@@ -114,7 +114,10 @@ def _build_list_model(
     hidden: Sequence[int],
     dropout: float,
 ) -> Layer:
-    """Embed each list column at size `width`, encode it with `body`, and feed all columns to an MLP."""
+    """Build a tabular network that embeds and encodes each list column, then feeds all columns to an MLP.
+
+    `width` is the embedding size of list items, and `body` is the sequence encoder.
+    """
     parts = in_shape.parts if isinstance(in_shape, Inputs) else ()
     lists = [part for part in parts if len(part.shape) == 2 or (part.size and part.width > 1)]
     others = [part for part in parts if part not in lists]

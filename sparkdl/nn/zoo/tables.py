@@ -194,7 +194,7 @@ def ft_transformer(
 
 
 def select_columns(parts: Sequence[Input], chosen: Sequence[Input]) -> Layer:
-    """Build a layer that selects the `chosen` inputs from a row made of `parts`."""
+    """Build a layer that selects features from a row. `parts` lists all features, and `chosen` the ones to keep."""
     return Take(0, [i for part, at in Inputs(parts).slices() if part in chosen for i in range(at.start, at.stop)])
 
 

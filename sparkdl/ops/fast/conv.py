@@ -48,7 +48,7 @@ def scatter_rows(rows: Array, shape: Shape, win: Window) -> Any:
 
 
 def _contiguous_runs(win: Window, c: int) -> tuple[int, int]:
-    """Return the length and the number of the contiguous runs in one row of a window."""
+    """Return the length and count of the contiguous memory ranges that one row of a convolution window reads."""
     kw, dw = win.kernel[1], win.dilation[1]
     return (kw * c, 1) if dw == 1 else (c, kw)
 

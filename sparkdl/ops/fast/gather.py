@@ -24,7 +24,7 @@ def block_offsets(pixels: Array, channels: int) -> Array:
 
 @inline
 def take(source: Any, order: Any, target: Any) -> None:
-    """Gather the blocks of `source` at the offsets `order` into `target`.
+    """Copy blocks of channels from `source` to `target`. `order` holds each block's offset in `source`.
 
     Unsigned indices avoid numba's check for negative indices.
     """

@@ -14,7 +14,10 @@ AVX512 = has_avx512()  # AVX-512 has registers for 16 accumulator vectors; AVX2 
 
 
 def _build_tile_loop(max_rows: int, vectors: int, whole: bool = False, lanewise: bool = False) -> Callable[..., None]:
-    """Build a loop that covers rows t < count and columns first <= f < stop with tiles of up to `max_rows` rows."""
+    """Build a numba function that computes a range of a matrix product's columns, one register tile at a time.
+
+    The function covers rows 0 to count - 1 and columns first to stop - 1. A tile has at most `max_rows` rows.
+    """
     one, two, three, four = (tile(rows, vectors, whole, lanewise) for rows in (1, 2, 3, 4))
     eight = tile(8, vectors, whole, lanewise) if max_rows >= 8 else four
     largest = tile(max_rows, vectors, whole, lanewise)
@@ -62,7 +65,9 @@ LANEWISE_UNMASKED, LANEWISE = (_build_tile_loop(4, 1, whole, lanewise=True) for 
 
 @inline
 def products(a: Any, b: Any, c: Any, d: Any, size: tuple[int, int], count: int, width: int) -> None:
-    """Compute the product defined in `sparkdl.compiled.tiles.tile` for `count` rows and `width` columns.
+    """Compute the strided matrix product c = a @ b + d, with `count` rows and `width` columns.
+
+    `sparkdl.compiled.tiles` describes the format of the operands.
 
     The output c must not overlap a or b.
     """

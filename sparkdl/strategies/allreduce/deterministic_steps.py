@@ -20,7 +20,7 @@ __all__ = ["VirtualSteps", "list_subtrees_by_rank"]
 
 
 def list_subtrees_by_rank(count: int, size: int) -> list[list[Subtree]]:
-    """List the subtrees that each of `size` ranks sums locally when they share `count` virtual workers."""
+    """For each rank, list the nodes of the fixed gradient summation tree that it can compute locally."""
     placement = Placement.of(size, ranges=count)
     return [find_covered_subtrees(count, placement.ranges_of(rank)) for rank in range(size)]
 
@@ -62,13 +62,13 @@ class VirtualSteps(WorkerSteps):
         return self._reduce_all(part.virtual)[1]
 
     def _reduce_all(self, own: TreeSum) -> list[Array]:
-        """Reduce the step vector and the metric sums over all ranks, overwriting the local subtree sums."""
+        """Sum the gradients and metrics over all ranks in a fixed order. The input arrays are overwritten."""
         if self.context.comm.size == 1:
             return list(own.total)
         return [self._sum({subtree: term[i] for subtree, term in own.found.items()}) for i in range(2)]
 
     def _sum(self, own: Mapping[Subtree, Array]) -> Array:
-        """Sum per-subtree arrays (n,) in tree order with a reduce-scatter followed by an allgather."""
+        """Allreduce the ranks' partial sums in a fixed tree order, by a reduce-scatter and an allgather."""
         comm, like = self.context.comm, next(iter(own.values()))
         bounds = chunk_bounds(like.size, comm.size)
         slices = [slice(*pair) for pair in pairwise(bounds)]

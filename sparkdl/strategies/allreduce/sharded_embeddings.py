@@ -38,7 +38,7 @@ class EmbeddingShards:
         return StateParts(tuple(map(self._part, ranks)), tuple(ranks))
 
     def held(self, rank: int) -> WorkingSet:
-        """Return an empty working set over the shard of `rank`, in shard-local row indices."""
+        """Return a `WorkingSet` for a rank's shard of the embedding tables, with no rows selected yet."""
         tables = SparseEmbeddings(
             tuple(t._replace(size=n) for t, n in zip(self.tables.tables, self._count_rows(rank), strict=True))
         )
@@ -81,7 +81,7 @@ class EmbeddingShards:
 
 
 class Lookup:
-    """A collective all-to-all lookup, in which each rank fetches the embedding rows in `asked` from their owners.
+    """An all-to-all exchange in which each rank fetches the embedding rows it needs from the ranks that store them.
 
     Attributes:
         held: The working set of local rows that any rank has requested.
@@ -95,7 +95,7 @@ class Lookup:
         self._wanted = [np.searchsorted(self.held.rows, rows) for rows in wanted]
 
     def params(self, held: Array) -> Array:
-        """Assemble the parameters of the requested working set, given the local values of `self.held`."""
+        """Exchange embedding rows with the other ranks, and return the parameters needed for the local batch."""
         asked, counts = self._asked, [self._asked.count(at) for at in self._places]
         params = np.zeros(asked.layout.size, held.dtype)
         asked.set_dense_entries(params, self.held.common(held))
@@ -105,7 +105,7 @@ class Lookup:
         return params
 
     def sums(self, own: StepVector, allreduce: Callable[[Array], None]) -> StepVector:
-        """Send row gradients to their owners and allreduce the dense gradients.
+        """Send each embedding row's gradient to the rank that stores the row, and allreduce all other gradients.
 
         Owners add row gradients in rank order. The returned step vector covers `self.held`.
         """

@@ -77,7 +77,7 @@ class AllReduce(PeerStrategy):
         check_compatibility(self)
 
     def describe_fallback_changes(self) -> list[str]:
-        """List the enabled options that affect the trained weights and that tree aggregation does not have."""
+        """List the enabled options whose loss would change the result after a fallback to tree aggregation."""
         options = {"sync_batch_norm": self.sync_batch_norm, "compressor": self.compressor != Uncompressed()}
         options["shard_optimizer (and with it the dense updates of large embedding tables)"] = self.shard_optimizer
         return [name for name, enabled in options.items() if enabled]
@@ -180,7 +180,7 @@ class _AllReduceSteps(WorkerSteps):
         self._reductions.close()
 
     def _update(self) -> tuple[StepSums, float]:
-        """Reduce the step vector and apply the update; return its summary and the communication time."""
+        """Allreduce the gradients and run the optimizer. Return the step statistics and the communication time."""
         context, sums, started, mean = self.context, self._sums, time.perf_counter(), None
         if self._sharded is not None:
             return self._sharded.apply(sums), time.perf_counter() - started

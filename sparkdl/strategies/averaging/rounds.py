@@ -41,7 +41,7 @@ class RoundWeights(NamedTuple):
 
     @contextmanager
     def part(self, working: WorkingSet) -> Iterator[RoundWeights]:
-        """Yield the vectors restricted to a working set, and write them back on exit."""
+        """Context manager that yields the vectors reduced to selected embedding rows, and writes changes back."""
 
         def restrict(state: Mapping[str, Array]) -> dict[str, Array]:
             return {name: slot if name == "t" else working.take(slot) for name, slot in state.items()}

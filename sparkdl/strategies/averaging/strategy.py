@@ -102,7 +102,7 @@ class ModelAveraging(PeerStrategy):
         return _AveragingSteps(self, context)
 
     def simulated(self, workers: int) -> simulate.SimulatedMode:
-        """Describe the phase after `start_step` to the performance simulator."""
+        """Return the performance simulator's model of periodic averaging, without the synchronous warm-up."""
         if self.through == "driver":
             return simulate.SimulatedThroughDriver(STAGE_S, DRIVER_BYTES_PER_S, self.period, slots=True)
         averaged = self.optimizer_state == "average"
@@ -235,7 +235,7 @@ class _AveragingSteps(WorkerSteps):
 
     @contextmanager
     def _round(self, shared: Array) -> Iterator[RoundWeights]:
-        """Yield the vectors to average in place, restricted to the rows any rank modified. Collective."""
+        """Yield the weights to average, leaving out embedding rows that no rank changed. All ranks must call this."""
         run = self.context.run
         slots = {} if self._strategy.optimizer_state == "keep" else run.opt_state
         whole = RoundWeights(run.params, shared, self._outer, slots, self._m)

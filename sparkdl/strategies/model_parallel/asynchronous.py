@@ -101,7 +101,10 @@ class AsynchronousPasses:
                 batch.forward += 1
 
     def _begin(self, epoch: int, batch: _InFlight) -> None:
-        """Relay whether this minibatch is the last, and otherwise post receives for the next one."""
+        """Start a minibatch, and pass on to the next stage whether the pipeline drains after it.
+
+        If the pipeline does not drain, also post the receives for the following minibatch.
+        """
         batch.started, links = True, self._stage.links
         if batch.is_last is not None and self._stage.received(batch.is_last)[0][0]:
             self._last = batch.index
@@ -134,7 +137,7 @@ class AsynchronousPasses:
         return min(last, index + context.every_steps - 1 - context.run.step % context.every_steps)
 
     def _weights(self, of: int, now: int) -> Array:
-        """Return the weight version that minibatch `of` uses, given the current step `now`."""
+        """Return the possibly stale weights for a minibatch. `of` is its index and `now` is the current step."""
         behind = now - max(self._first, of - self._staleness)
         return self._stash[-behind] if behind else self._stage.context.run.params
 

@@ -40,7 +40,10 @@ class StageCompression:
         self._restore(context)
 
     def mean(self, sums: StepVector, step: int) -> Array:
-        """Compute the global mean gradient, adding once any residual left by a different grid."""
+        """Compute the mean gradient over all ranks, with compression.
+
+        After a restart with a different worker layout, the saved error-feedback residual is added once.
+        """
         mean = self._sum.mean(sums, step)
         if self._leftover is not None and sums.weight > 0 and is_finite(mean):
             mean += self._leftover

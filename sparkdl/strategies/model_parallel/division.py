@@ -61,7 +61,7 @@ class Partitioning:
     remembered: int = 0
 
     def stage(self, stage: int, number: int = 0) -> Stage:
-        """Build the layers of tensor-parallel shard `number` of a stage, which holds every S-th chunk."""
+        """Build the layers that one worker runs, given its pipeline stage and tensor-parallel rank (`number`)."""
         chunks, slices, sliced = list[tuple[LayerRange, Shape]](), dict[str, ParameterSlice](), False
         for at in range(stage, len(self._bounds) - 1, self.grid.pipeline):
             children = self._children[self._bounds[at] : self._bounds[at + 1]]
@@ -103,7 +103,10 @@ class Partitioning:
         return max(1, wanted - (wanted % stages if wanted > stages else 0))  # interleaving needs a multiple of S
 
     def weight_staleness(self, stage: int) -> int:
-        """Return the weight staleness of a stage in steps: ceil((S - 1 - s) / M) if asynchronous."""
+        """Return by how many steps a stage's weights lag behind in an asynchronous pipeline.
+
+        For stage s of S stages and M microbatches, the lag is ceil((S - 1 - s) / M).
+        """
         ahead = self.grid.pipeline - 1 - stage
         return -(-ahead // self.microbatches_of_update) if self.asynchronous else 0
 
@@ -264,7 +267,10 @@ class Partitioning:
 
 
 def _choose_microbatch_count(costs: Sequence[Cost], stages: int, rows: int) -> int:
-    """Choose the microbatch count M that minimizes max t + (sum t - max t) / M + c M for stage times t."""
+    """Choose the number of microbatches that minimizes the estimated step time.
+
+    With stage times t, M microbatches and overhead c for each, the estimate is max t + (sum t - max t) / M + c M.
+    """
     work, largest = sum(cost.work for cost in costs), max(cost.work for cost in costs)
     waiting = TRAINED * rows * (work - max(work / stages, largest))
     return round(math.sqrt(waiting / (MICROBATCH + READ * sum(cost.parameters for cost in costs))))

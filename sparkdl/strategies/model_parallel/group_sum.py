@@ -15,7 +15,7 @@ __all__ = ["GroupSum"]
 
 
 class GroupSum:
-    """Sums the gradients and buffers of consecutive `segments` over `ranks`.
+    """Allreduces the gradients and buffers of a contiguous range of parameters within a group of ranks.
 
     Construction is collective. With bucketing, a background thread needs exclusive use of `comm`.
     """
@@ -30,7 +30,7 @@ class GroupSum:
         self._buckets: Buckets | None = None
 
     def cut(self, vec: Array, bucket_bytes: int) -> None:
-        """Set the bucket size for the following steps. 0 reduces after the backward pass."""
+        """Set the gradient bucket size in bytes. With 0, gradients are reduced only after the backward pass."""
         tail = vec[self._buffers]
         self._buckets = Buckets.cut(self.segments, vec, tail, bucket_bytes, self._reductions)
 

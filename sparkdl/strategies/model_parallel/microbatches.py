@@ -29,7 +29,7 @@ class Microbatches:
     """
 
     def __init__(self, task: FitSpec, grid: Grid, rank: int, cut: Callable[[int], int]) -> None:
-        """`cut` maps a worker's row count to the number of microbatches."""
+        """Store the configuration. `cut` is a function from a worker's row count to its number of microbatches."""
         self._cut, self._own = cut, grid.place(rank).slice
         self._readers = [grid.reader(r) for r in grid.slices(rank)]
         self._parts = [ShardBatchIndex(task, reader) for reader in self._readers]
@@ -47,7 +47,7 @@ class Microbatches:
         return microbatches
 
     def valid(self, most: int) -> list[tuple[int, ...]]:
-        """List the per-rank row counts of each validation chunk, with at most `most` rows per rank."""
+        """Split the validation data into batches, and list each batch's row count per rank (up to `most`)."""
         return [tuple(max(0, min(most, n - at)) for n in self._valid) for at in range(0, max(self._valid), most)]
 
     def count(self, counts: tuple[int, ...]) -> int:

@@ -26,7 +26,10 @@ __all__ = ["StageReduction"]
 
 
 class StageReduction:
-    """Sums sharded parameters' gradients over the replicas, and all other gradients over the whole stage.
+    """Allreduces the gradients of one pipeline stage.
+
+    Tensor-parallel parameters are summed over the data-parallel replicas. All other parameters are summed over every
+    rank of the stage.
 
     A tensor-parallel rank sees all rows of a microbatch for its sharded parameters, but only its local rows for
     replicated parameters. With bucketing, each of the two groups has a separate transport and thread. `together`

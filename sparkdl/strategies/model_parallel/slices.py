@@ -135,7 +135,7 @@ class HeadParallelAttention(Layer):
         return fill_masked(y, keep, self.whole.mask_value), cache
 
     def attend(self, p: Params, x: Array, keep: Array | None, ctx: Ctx) -> tuple[Array, Any]:
-        """Apply the local heads to all rows under the padding mask `keep`, and sum over the workers."""
+        """Compute this worker's attention heads and sum the outputs over the workers. `keep` is the padding mask."""
         assert ctx.exchange.rows is not None
         steps = None if keep is None else ctx.exchange.rows.gather(keep.astype(np.uint8)).astype(bool)
         terms, cache = self._local_attention.attend(_without_bias(p), ctx.exchange.rows.gather(x), steps, ctx)

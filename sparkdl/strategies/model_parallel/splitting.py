@@ -86,7 +86,7 @@ def split_names(children: Sequence[Child], patterns: Sequence[str], count: int) 
 
 @dataclass
 class TensorParallelBuilder:
-    """Builds the tensor-parallel layers (`named`) and parameter `slices` of worker `number` out of `count`.
+    """Builds one worker's tensor-parallel layers, and records which slice of each parameter the worker holds.
 
     After `finish`, the layers take and return local rows with all features.
     """

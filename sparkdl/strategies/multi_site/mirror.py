@@ -81,7 +81,7 @@ class MirroredSlice(WeightSlice):
         self._in_flight += 1
 
     def _receive_until(self, in_flight: int) -> None:
-        """Apply the oldest remote updates until at most `in_flight` clocks are outstanding."""
+        """Apply updates from other sites, oldest first, until at most `in_flight` steps remain unapplied."""
         while self._in_flight > in_flight:
             self._in_flight -= 1
             for peer in self._peers:
@@ -93,7 +93,11 @@ class MirroredSlice(WeightSlice):
         comm.recv(peer, TAG, header := np.empty(1, np.int64))
         count = int(header[0])
         if not 0 <= count <= size:
-            raise CommError(f"site {peer} announced {count} updates for a shard of {size}", rank=comm.rank, peer=peer)
+            raise CommError(
+                f"site {peer} announced {count} updates for a shard of {size}; expected 0 to {size}",
+                rank=comm.rank,
+                peer=peer,
+            )
         indices: Array
         if _use_bitmap(count, size):
             comm.recv(peer, TAG, bitmap := np.empty(-(-size // 8), np.uint8))

@@ -88,7 +88,7 @@ class MultiSite(PeerStrategy):
 
 
 class _SiteSteps(WorkerSteps):
-    """Steps of one rank against its site's server cell. The first ranks of each site host the mirrored shards."""
+    """Training steps of one rank against its site's parameter servers, which run on the site's first ranks."""
 
     def __init__(self, strategy: MultiSite, context: WorkerContext, sites: list[list[int]]) -> None:
         super().__init__(context)

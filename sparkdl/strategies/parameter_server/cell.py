@@ -24,9 +24,9 @@ STOP_CHECK_STEPS = 16  # cells share no clock, so they agree on stop requests at
 
 
 class ServerCell:
-    """One rank's membership in a cell: a group of ranks with its own parameter servers.
+    """One rank's view of a group of ranks (a "cell") that has its own parameter servers.
 
-    All ranks of all cells construct their instance together.
+    All ranks of all groups must construct their instance together.
 
     Args:
         options: Server options of this rank's cell.
@@ -63,14 +63,14 @@ class ServerCell:
         return self.pusher.minibatch(epoch, index)
 
     def step(self, steps: WorkerSteps, epoch: int, index: int) -> Step:
-        """Run `update` as a step that all ranks of the job take, and check for stop requests periodically."""
+        """Run one training step on every rank of the job, and periodically check for stop requests."""
         part, sums = self.update(epoch, index)
         if self._context.run.step % STOP_CHECK_STEPS == 0:
             steps.sync_stop_decision()
         return Step(sums._replace(rows=self._context.task.rows_in_update(index)), part.metrics, part.profile)
 
     def pull_all(self) -> Array:
-        """Pull the weights once the servers have applied every push. Collective over the cell."""
+        """Pull the weights once the servers have applied all gradients. All ranks of the group must call this."""
         progress = np.array([self.pusher.clock])
         if self._settings.lead is None:
             allreduce(self.comm, progress, algorithm="tree")

@@ -65,7 +65,7 @@ class Request(NamedTuple):
 
 
 class PullReply(NamedTuple):
-    """The header of a pull reply: the server's progress, and whether the worker must stop at this clock."""
+    """The header of a server's reply to a weight request: its progress, and whether the worker must stop."""
 
     progress: int
     stop: bool
@@ -94,7 +94,10 @@ class ServerClient(ABC):
         """
 
     def pull(self, params: Array, clock: int, need: int, *, begins: bool, stop_request: bool = False) -> PullReply:
-        """Fill `params` once every server has reached progress `need`; return the first server's reply."""
+        """Fetch the weights into `params`, and return the first server's reply header.
+
+        The call blocks until every server's progress counter is at least `need`.
+        """
         request = Request(RequestKind.PULL, clock=clock, need=need, begins=begins, stop_request=stop_request).array()
         pending = [self.meter.isend(rank, TAG, request) for rank in self._ranks]
         answers = []
@@ -118,7 +121,7 @@ class ServerClient(ABC):
         """
 
     def watch(self, clock: int, need: int, stop_request: bool) -> tuple[PullReply, Array]:
-        """Wait until the first server reaches progress `need` or training stops at `clock`.
+        """Wait until the first server's progress counter reaches `need`, or training stops at step `clock`.
 
         Return the server's reply and the cumulative loss and sample weight, shape (2,).
         """
@@ -192,7 +195,10 @@ class SliceClient(ServerClient):
         return {name: parts[0] if name in whole else np.concatenate(parts) for name, parts in shards.items()}
 
     def _fetch_divisors(self, clock: int, weight: float) -> list[float]:
-        """Get each shard's normalizer for compression, where 0 means that the push will be dropped."""
+        """Get the sample weight by which to divide each server's gradient before compression.
+
+        A value of 0 means that the server will drop the gradient.
+        """
         if not self._asks_weight:
             return [float(weight > 0 or not self._error_feedback)] * len(self._ranks)
         request, own = Request(RequestKind.WEIGHT, clock=clock).array(), np.array([weight])

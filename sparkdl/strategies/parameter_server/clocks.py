@@ -20,7 +20,7 @@ REMEMBERED = 1024  # number of recent clocks whose losses are kept for late obse
 
 @dataclass
 class _PendingUpdate:
-    """The aggregated update of a clock that is waiting for the global gradient norm."""
+    """A step's aggregated gradient, held back until the global norm for clipping is known."""
 
     mean: Array
     numbers: Array | None
@@ -31,7 +31,7 @@ class _PendingUpdate:
 
 @dataclass
 class SynchronousShard(WeightShard):
-    """A server shard that applies one update per clock, averaged over the first `quorum` workers.
+    """A parameter server shard that averages the first `quorum` gradients of each step (clock) into one update.
 
     Pushes are summed in worker order. Late pushes are dropped and early ones are queued. With `means`, pushes are
     already normalized. Clipping by norm needs all `servers` shards: `squares` holds the local squared norm to send, and
@@ -54,7 +54,7 @@ class SynchronousShard(WeightShard):
 
     @property
     def progress(self) -> int:
-        """Number of clocks whose update has been applied."""
+        """Number of synchronous steps whose update has been applied."""
         return self.version
 
     @property
@@ -69,7 +69,10 @@ class SynchronousShard(WeightShard):
                 known[worker] = weight
 
     def total(self, worker: int, clock: int) -> float | None:
-        """Return a clock's total sample weight, None while it is unknown, or 0 if `worker` is too late."""
+        """Return a step's total sample weight, or None if it is not known yet.
+
+        Return 0 if the worker's gradient is too late to count in that step.
+        """
         known = self._expected.get(clock, {})
         if clock >= self.closed and len(known) < self._needed:
             return None
@@ -84,12 +87,12 @@ class SynchronousShard(WeightShard):
         return True
 
     def losses_until(self, clock: int) -> Array:
-        """Return the cumulative loss and sample weight up to a recent clock."""
+        """Return the cumulative loss and sample weight up to the recent step `clock`."""
         ago = min(max(0, self.version - clock), len(self._losses) - 1)
         return self._losses[-1 - ago].copy()
 
     def add_squares(self, server: int, clock: int, squares: float) -> None:
-        """Record another server's squared gradient norm for a current or future clock."""
+        """Record another server's squared gradient norm for the current or a future step."""
         self._squares.setdefault(clock, {})[server] = squares
         self._close_full_clocks()
 

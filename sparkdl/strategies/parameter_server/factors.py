@@ -24,7 +24,9 @@ DENSE = -1
 
 
 class _Piece(NamedTuple):
-    """The range [start, stop) of a server shard that holds one tensor, starting at the tensor's row `row`.
+    """The part of one parameter tensor that a server stores, at positions [start, stop) of its shard.
+
+    `row` is the first tensor row in that part.
 
     `tensor` is the tensor's offset in the full vector. `columns` is 0 unless the tensor is a matrix.
     """
@@ -68,7 +70,9 @@ def align_bounds_to_rows(bounds: Sequence[int], layout: Layout) -> tuple[int, ..
 
 @dataclass(frozen=True)
 class FactorCodec:
-    """Wire format of a factored push to one server: one int64 per tensor, followed by the values.
+    """Encodes gradients for one server, sending a weight gradient x^T delta as its two low-rank factors.
+
+    A message has one int64 per tensor, followed by the values.
 
     -1 announces a dense tensor. R >= 0 announces the factors x (R, rows) and delta (R, columns).
     """
@@ -111,7 +115,7 @@ class FactorCodec:
 
 
 class GradientFactors:
-    """Collects weight gradients as factors during a backward pass.
+    """Collects each layer's inputs x and output gradients dy, the low-rank factors of its gradient x^T dy.
 
     The factors of a shared layer are concatenated until the dense gradient would be smaller.
     """

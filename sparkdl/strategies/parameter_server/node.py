@@ -124,11 +124,11 @@ class ServerNode:
         return PullReply(int(reply[0]), bool(reply[1]))
 
     def copy_pulled(self, params: Array, into: Array) -> None:
-        """Copy the dense parameters, which every pull refreshes, from `params` to `into`."""
+        """Copy all parameters except the sparse embedding tables from `params` to `into`."""
         self._slices.accept(self._slices.get_pull_buffer(params), into)
 
     def pull_all(self, clock: int, need: int, rows: Array | None) -> Array:
-        """Pull all weights once every server has reached progress `need`. Collective over the group.
+        """Pull all weights once every server's progress counter reaches `need`. The whole group must call this.
 
         `rows` limits the transfer to the embedding rows modified since the last call.
         """
@@ -232,7 +232,7 @@ class ServerNode:
 
 
 def _export_shard(k: int, part: WeightSlice, version: int) -> dict[str, Array]:
-    """Name the arrays of shard k for the recovery report."""
+    """Return server shard k's arrays by name, to send to the driver for failure recovery."""
     exported = {f"{PART}{k}/version": np.array([version])}
     exported |= {f"{PART}{k}/now/{name}": array for name, array in part.arrays().items()}
     return exported | {f"{PART}{k}/before/{name}": array for name, array in (part.previous or {}).items()}

@@ -56,7 +56,7 @@ class GradientPusher:
         self.exposed_s = 0.0
 
     def begin(self) -> None:
-        """Start a new window from the freshly pulled weights."""
+        """Start a new sequence of local steps from the weights just pulled from the servers."""
         self.made = 0
         self.begun = (self.clock, self.context.run.step)
         self.recent = np.zeros_like(self.recent)
@@ -66,7 +66,7 @@ class GradientPusher:
             self._window = StepSums(0.0, 0.0, 0, 0.0, 0.0)
 
     def minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
-        """Train on one minibatch, push if the window is complete, and increment `run.step`."""
+        """Train on one minibatch, push to the servers if a push is due, and increment `run.step`."""
         context, params, started = self.context, self.context.run.params, time.perf_counter()
         self.exposed_s = 0.0
         if self.node.tables is not None:
@@ -102,7 +102,7 @@ class GradientPusher:
         self.made = 0
 
     def _look_up(self, tables: RowWiseSharding, epoch: int, index: int) -> WorkingSet:
-        """Fetch the embedding rows that a minibatch needs and return its working set."""
+        """Fetch the embedding rows that a minibatch needs, and return the model reduced to these rows."""
         own = self.context.worker.read_ahead(epoch, index)
         assert own is not None
         wait_started = time.perf_counter()
@@ -123,7 +123,10 @@ class GradientPusher:
         return summary
 
     def _push_gradient(self) -> StepSums:
-        """Push the gradient sum (BSP) or the clipped mean. A non-finite gradient is pushed as zeros."""
+        """Send the gradient to the servers: as a sum in synchronous mode, otherwise as a clipped mean.
+
+        A non-finite gradient is sent as zeros.
+        """
         task, run, sums = self.context.task, self.context.run, self._sums
         lr, length = learning_rate(task, run), 0.0
         loss, weight, rows = sums.loss, sums.weight, sums.rows

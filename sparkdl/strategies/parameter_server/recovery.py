@@ -77,7 +77,7 @@ def _find_newest_copy(survivors: SurvivorStates, k: int) -> _ShardCopy | None:
 
 
 def _step_at(survivors: SurvivorStates, clock: int, default: int) -> int:
-    """Return the step counter at the start of a clock."""
+    """Return the training step counter at the start of the synchronous round `clock`."""
     for arrays in survivors.arrays.values():
         pulled, step, made, now = arrays[AT].tolist()
         if pulled == clock:
@@ -88,7 +88,7 @@ def _step_at(survivors: SurvivorStates, clock: int, default: int) -> int:
 
 
 def _metrics_at(survivors: SurvivorStates, clock: int) -> Array:
-    """Return the epoch's metric sums at the start of a clock."""
+    """Return the epoch's metric sums at the start of the synchronous round `clock`."""
     total = np.zeros_like(next(iter(survivors.arrays.values()))[METRIC_SUMS])
     for arrays in survivors.arrays.values():
         total += arrays[METRIC_SUMS]

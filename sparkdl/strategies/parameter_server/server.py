@@ -31,13 +31,13 @@ class ReplicaNeighbours:
 
 
 class _StopClock:
-    """Turns a stop request into a common stopping point: the first clock that no worker has started."""
+    """Makes all workers stop at the same step after a stop request: the first step that none has started."""
 
     def __init__(self) -> None:
         self._begun, self._at = -1, -1
 
     def stops(self, pull: Request, clock: int) -> bool:
-        """Return whether a worker must stop instead of starting `clock`."""
+        """Return whether a worker must stop instead of starting step number `clock`."""
         if not pull.begins:
             return False
         if pull.stop_request:
@@ -154,7 +154,7 @@ class Server:
                 self._t.isend(self._neighbours.after, TAG, each)
 
     def _send_weights(self) -> None:
-        """Send waiting workers the total sample weight of their clock, once it is known."""
+        """Send each waiting worker the total sample weight of its step, once that total is known."""
         for worker, clock in list(self._awaiting_weight.items()):
             assert isinstance(self._shard, SynchronousShard)
             if (total := self._shard.total(worker, clock)) is not None:
@@ -196,7 +196,10 @@ class Server:
         t, replica = self._t, self._neighbours.replica
         if request.sequence != replica.version + 1:
             raise CommError(
-                f"replica expected update {replica.version + 1}; got {request.sequence}", rank=t.rank, peer=rank
+                "server updates must be replicated in order: "
+                f"replica expected update {replica.version + 1}; got {request.sequence}",
+                rank=t.rank,
+                peer=rank,
             )
         t.recv(rank, TAG, factor := np.empty(1))
         t.recv(rank, TAG, mean := np.empty(replica.part.params.size if request.need else 0, replica.part.params.dtype))
@@ -210,7 +213,7 @@ class Server:
                 self._t.isend(rank, TAG, Request(RequestKind.LEAVE).array())  # no wait: the peer may be leaving too
 
     def _receive_push(self, rank: int, request: Request) -> WorkerPush:
-        """Receive a push."""
+        """Receive a worker's gradient or weight change."""
         t, shard, codec = self._t, self._shard, self._codec
         params = shard.part.params
         if codec == Uncompressed():
@@ -218,7 +221,10 @@ class Server:
         else:
             if not 0 <= request.nbytes <= 2 * params.nbytes + SPARE_BYTES:
                 raise CommError(
-                    f"rank {rank} announced an invalid push size of {request.nbytes} bytes", rank=t.rank, peer=rank
+                    f"rank {rank} announced an invalid push size of {request.nbytes} bytes; "
+                    f"expected 0 to {2 * params.nbytes + SPARE_BYTES}",
+                    rank=t.rank,
+                    peer=rank,
                 )
             t.recv(rank, TAG, message := np.empty(request.nbytes, np.uint8))
             vec = np.zeros_like(params)

@@ -47,7 +47,7 @@ class RowWiseSharding(ContiguousSharding):
 
     @staticmethod
     def is_applicable(settings: ServerSettings, context: WorkerContext) -> bool:
-        """Return whether sparse transfers apply. Compression and replication need contiguous shards."""
+        """Return whether embedding rows can be sent individually, which compression and replication prevent."""
         plain = settings.compressor == Uncompressed() and not settings.replicate
         return plain and context.task.tables is not None
 
@@ -170,7 +170,11 @@ class EmbeddingServerShard(WeightSlice):
         return self.whole.common(self._vec)
 
     def rows(self, numbers: Array, slot: int = 0) -> Array:
-        """Return embedding rows or, for `slot` n > 0, the dense part and those rows of optimizer state n."""
+        """Return the weights or the optimizer state of the given embedding rows.
+
+        `slot=0` selects the weights. `slot=n` selects the n-th optimizer state vector, and the result then includes
+        that vector's entries for the non-embedding parameters.
+        """
         if not slot:
             return self.whole.entries(self._vec, numbers)
         name = sorted(self.slots)[slot - 1]
@@ -231,9 +235,16 @@ class EmbeddingServer(Server):
         t, size = self._t, int(self._slice.whole.tables.bounds[-1])
         if not 0 <= request.nbytes <= 8 * size:
             raise CommError(
-                f"rank {rank} announced an invalid row index size of {request.nbytes} bytes", rank=t.rank, peer=rank
+                f"rank {rank} announced an invalid row index size of {request.nbytes} bytes; expected 0 to {8 * size}",
+                rank=t.rank,
+                peer=rank,
             )
         t.recv(rank, TAG, numbers := np.empty(request.nbytes // 8, np.int64))
         if len(numbers) and (numbers[0] < 0 or numbers[-1] >= size or (np.diff(numbers) <= 0).any()):
-            raise CommError(f"rank {rank} sent row indices that are out of range or unsorted", rank=t.rank, peer=rank)
+            raise CommError(
+                f"rank {rank} sent row indices that are out of range or unsorted; "
+                f"embedding row indices must be strictly increasing and within 0..{size - 1}",
+                rank=t.rank,
+                peer=rank,
+            )
         return numbers

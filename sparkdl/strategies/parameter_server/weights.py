@@ -98,7 +98,7 @@ class WeightSlice:
         return np.concatenate((self.params, self.buffers))
 
     def total(self, contributions: Sequence[WorkerPush]) -> tuple[Array, Array | None]:
-        """Sum pushes, overwriting the first; return the sum and its embedding row indices, if sparse."""
+        """Sum the workers' gradients into the first one's array. Return the sum and, if sparse, its row indices."""
         first, *others = contributions
         for c in others:
             np.add(first.vec, c.vec, out=first.vec)
@@ -109,7 +109,7 @@ class WeightSlice:
         return {"params": self.params, "buffers": self.buffers} | {f"slots/{n}": a for n, a in self.slots.items()}
 
     def step(self, mean: Array, buffers: Array, factor: float, step: int, numbers: Array | None = None) -> None:
-        """Replace the buffers and apply the update `mean`, unless it is empty."""
+        """Overwrite the buffers and update the weights with the mean gradient. An empty gradient is skipped."""
         if self.previous is not None:
             self.previous = {name: array.copy() for name, array in self.arrays().items()}
         self.buffers[...] = buffers
@@ -143,11 +143,11 @@ class WeightShard(ABC):
     @property
     @abstractmethod
     def progress(self) -> int:
-        """The progress counter that pulls wait on."""
+        """The server's progress counter. A weight request blocks until this reaches the requested value."""
 
     @property
     def closed(self) -> int:
-        """The first clock that still accepts pushes."""
+        """The earliest step for which the server still accepts gradients."""
         return 0
 
     @abstractmethod
@@ -221,7 +221,7 @@ class AsynchronousShard(WeightShard):
 
     @property
     def progress(self) -> int:
-        """The slowest worker's clock if staleness is bounded, and otherwise the total push count."""
+        """The slowest worker's step count if staleness is bounded, otherwise the total number of pushes."""
         return min(self.clocks) if self.bounded else self.version
 
     def take(self, c: WorkerPush) -> bool:

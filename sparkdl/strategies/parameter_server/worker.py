@@ -83,7 +83,7 @@ class _ServerSteps(WorkerSteps):
 
 
 class ClockSteps(_ServerSteps):
-    """BSP and SSP steps, in which a pull blocks until the slowest worker is within the staleness bound.
+    """Synchronous or bounded-staleness steps, in which a worker waits if it is too far ahead of the slowest.
 
     Dedicated servers observe each clock, so that their training loop advances with the workers'.
     """
@@ -126,7 +126,7 @@ class ClockSteps(_ServerSteps):
         return Step(sums._replace(rows=self._count_rows(index + 1 - count, count)), part.metrics, part.profile, count)
 
     def _pull(self) -> tuple[bool, int]:
-        """Pull the weights; return whether to stop and how many clocks closed without this worker."""
+        """Pull the weights. Return whether to stop, and how many updates the servers made without this worker."""
         pusher, stop_request = self._pusher, self.context.stop_request is not None
         need = max(0, pusher.clock - (self._settings.lead or 0))
         answer = self.node.pull(self.context.run.params, pusher.clock, need, begins=True, stop_request=stop_request)
@@ -135,7 +135,7 @@ class ClockSteps(_ServerSteps):
         return answer.stop, behind
 
     def _observe(self, index: int) -> Step:
-        """Wait on a dedicated server until the workers complete the next clock."""
+        """On a server-only rank, wait until the workers complete their next update."""
         context, run, pusher, wait_started = self.context, self.context.run, self._pusher, time.perf_counter()
         answer, losses = self.node.client.watch(pusher.clock, pusher.clock + 1, context.stop_request is not None)
         context.spent_s["exposed"] += time.perf_counter() - wait_started

@@ -47,7 +47,7 @@ class ThrottledWriter:
         return time.monotonic() - self._last >= max(self.interval_s, pause)
 
     def offer(self, line: str) -> None:
-        """Write a line, unless `rare` is set and the previous line is too recent."""
+        """Write a progress line, or skip it if rate limiting is on and the previous line is too recent."""
         if self.due or not self.rare:
             self.write(line)
 

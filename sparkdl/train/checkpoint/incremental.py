@@ -42,7 +42,7 @@ class FullCheckpoint:
     _written: int = field(default=0, init=False)
 
     def increment(self, arrays: Mapping[str, Array], rows: EmbeddingRowSelection) -> Increment | None:
-        """Build an increment with the changed embedding `rows`, or return None if a full checkpoint is due."""
+        """Build an incremental checkpoint of the changed embedding rows. Return None if a full one is due."""
         hashes = hash_callback_arrays(arrays)
         unchanged = [name for name, digest in hashes.items() if self.known.get(name) == digest]
         changed = rows.take({name: a for name, a in arrays.items() if name not in hashes}) | {ROWS: rows.rows}

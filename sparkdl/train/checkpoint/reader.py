@@ -46,7 +46,7 @@ class Checkpoint(NamedTuple):
 
     @property
     def is_legacy(self) -> bool:
-        """Whether the first release wrote this checkpoint, without metadata about the data and hyperparameters."""
+        """Whether the checkpoint has the oldest format, which records neither the data nor the hyperparameters."""
         return "about" not in self.state
 
     def about(self, part: str) -> Any:

@@ -68,7 +68,7 @@ class CheckpointFolder:
                 self._summaries[name] = self._read_summary(name)._replace(score=-math.inf, own=False)
 
     def is_valid_base(self, name: str, base: str) -> bool:
-        """Return whether `base` still exists and is older than the incremental checkpoint `name`."""
+        """Return whether the full checkpoint `base` exists and precedes the incremental checkpoint `name`."""
         return parse_step(base) < parse_step(name) and self.files.exists(self.path(base, TENSORS))
 
     def write(self, name: str, contents: Mapping[str, bytes], state: Mapping[str, Any]) -> None:

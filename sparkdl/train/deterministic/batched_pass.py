@@ -43,7 +43,11 @@ class VirtualWorkerBatch(NamedTuple):
 
 
 class BatchedPass:
-    """Runs a `Sequential` for a subset of `count` virtual workers, each with at most `rows` rows."""
+    """Runs the forward and backward passes of several virtual workers as one batch.
+
+    Virtual workers are fixed slices of the minibatch that make results independent of the real worker count. There are
+    `count` in total, each with at most `rows` rows.
+    """
 
     def __init__(self, model: Model, count: int, rows: int) -> None:
         assert isinstance(model.net, Sequential)
@@ -62,7 +66,7 @@ class BatchedPass:
     def run(
         self, params: Array, parts: Sequence[VirtualWorkerBatch], held: Sequence[int], sums: Mapping[Subtree, Array]
     ) -> None:
-        """Run forward and backward, writing one gradient sum (layout.size,) per subtree into `sums`.
+        """Run forward and backward, and write the partial gradient sums of the reduction tree into `sums`.
 
         `held` lists the local virtual workers, and `parts` has an entry for each one with rows in this minibatch.
         """
@@ -97,7 +101,7 @@ class _SeparateCaches(list[Any]):
 
 
 class _PassState:
-    """The state of one batched pass. `sums` holds the gradient buffers of each subtree."""
+    """The activations and gradient buffers of one forward and backward pass over several virtual workers."""
 
     def __init__(
         self,
@@ -209,7 +213,10 @@ class _PassState:
             self._tree_reduce({first: {"W": each["W"][block]} for first, each in own.items()}, multiply)
 
     def _tree_reduce(self, own: Mapping[int, Any], make: Callable[[int, Any], None]) -> None:
-        """Sum in tree order the gradients that `make(i, g)` writes into g for virtual worker i."""
+        """Sum the virtual workers' gradients in a fixed binary tree order, so that rounding is reproducible.
+
+        `make(i, g)` must write the gradient of virtual worker i into the buffers g.
+        """
         tree, at = TreeSum(self.count), {part.number: i for i, part in enumerate(self.parts)}
         like = next(iter(own.values()))
         for number in self.held:

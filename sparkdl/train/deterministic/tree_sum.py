@@ -19,7 +19,9 @@ Arrays = tuple[Array, ...]
 
 
 class TreeSum:
-    """A partial sum of `count` terms, stored as the sums of complete subtrees. Each term is a tuple of arrays.
+    """Adds `count` terms in a fixed binary tree order, so that rounding does not depend on arrival order.
+
+    Each term is a tuple of arrays. Only the sums of complete subtrees are stored.
 
     Adding n consecutive terms leaves at most 2 log2(n) + 1 subtree sums.
     """
@@ -55,7 +57,7 @@ class TreeSum:
 
 
 def find_covered_subtrees(count: int, held: Iterable[int]) -> list[Subtree]:
-    """List, in sorted order, the maximal subtrees that the terms in `held` cover."""
+    """List the largest subtrees of the summation tree whose leaf indices are all in `held`, sorted."""
     return sorted(TreeSum(count, {(0, i): () for i in held}).found)
 
 

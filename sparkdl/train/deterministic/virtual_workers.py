@@ -27,7 +27,7 @@ _cache: WeakKeyDictionary[ShardWorker, VirtualWorkers] = WeakKeyDictionary()
 
 
 def wrap_virtual_workers(worker: ShardWorker) -> ShardWorker | VirtualWorkers:
-    """Return the `VirtualWorkers` of a shard if the fit uses them, and otherwise `worker` itself."""
+    """Wrap a worker in `VirtualWorkers` if `training.virtual_workers` is set. Otherwise return it unchanged."""
     if worker.task.training.virtual_workers is None:
         return worker
     if worker not in _cache:
@@ -72,7 +72,7 @@ class VirtualWorkers:
             self._joint = BatchedPass(task.model, self.count, -(-task.training.batch_size // self.count))
 
     def sums(self, params: Array, epoch: int, step: int) -> PartialResult:
-        """Compute one step's gradient sums as the terms of a `TreeSum`."""
+        """Compute each local virtual worker's gradient for one step, ready for a fixed-order reduction."""
         if self._joint is None:
             return self._sum(lambda worker: worker.gradient(params, epoch, step))
         groups = [group.tolist() for group in np.array_split(range(len(self._workers)), self._threads.count)]
@@ -82,7 +82,7 @@ class VirtualWorkers:
         return total._replace(data_s=total.data_s / len(each), work_s=total.work_s / len(each))
 
     def evaluate(self, params: Array) -> PartialResult:
-        """Compute the validation metric sums as the terms of a `TreeSum`."""
+        """Compute each local virtual worker's validation metric sums, ready for a fixed-order reduction."""
         return self._sum(lambda worker: worker.evaluate(params))
 
     def _sum(self, compute: Callable[[ShardWorker], PartialResult]) -> PartialResult:

@@ -311,7 +311,9 @@ class AUC(Metric):
 
     def size(self, out_shape: Shape) -> int:
         if _count_classes(self, out_shape) != 2:
-            raise InvalidValueError(f"AUC is for two classes; outputs have shape {out_shape}.")
+            raise InvalidValueError(
+                f"AUC is for two classes and requires outputs of shape (1,) or (2,); got {out_shape}."
+            )
         return 2 * self.bins
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
@@ -350,6 +352,6 @@ def _count_classes(metric: Metric, out_shape: Shape) -> int:
 
 
 def _predict_classes(pred: Array) -> Array:
-    """Probabilities (N, K) or (N, 1) -> classes (N,)."""
+    """Convert probabilities (N, K) or (N, 1) to predicted class indices (N,)."""
     decision: Array = (pred[:, 0] > 0.5).astype(np.int64) if pred.shape[1] == 1 else pred.argmax(axis=1)
     return decision

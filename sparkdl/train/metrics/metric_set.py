@@ -236,7 +236,15 @@ class MetricSet:
         return all(isinstance(metric, RankMetric) for metric in self.metrics)
 
     def update_ranks(self, acc: Array, loss: float, weight: float, ranks: Array, w: Array) -> None:
-        """Add a batch to `acc` from its loss sums and true-class ranks, for outputs sharded across workers."""
+        """Add a batch to `acc` from its loss sums and true-class ranks, for outputs sharded across workers.
+
+        Args:
+            acc: Accumulator to update in place.
+            loss: Weighted sum of the batch's losses.
+            weight: Sum of the batch's weights.
+            ranks: 0-based rank (N,) of each row's true class among the predicted classes.
+            w: Sample weights (N,).
+        """
         acc[:3] += loss, weight, len(ranks)
         for metric, sums in self._split_accumulator(acc):
             assert isinstance(metric, RankMetric)

@@ -16,7 +16,10 @@ MAX_SCAN_RATIO = 256  # up to this many table rows per lookup, a table-sized arr
 
 
 def find_rows(tables: SparseEmbeddings, samples: Iterable[Array]) -> Array:
-    """Return the sorted global indices of the embedding rows that the samples use, plus row 0 of each table."""
+    """Return the sorted indices of the embedding rows that the samples look up, plus each table's padding row 0.
+
+    Indices run across all embedding tables, as if the tables were concatenated.
+    """
     lookups = (bags.indices + tables.bounds[number] for x in samples for number, bags in _read_lookups(tables, x))
     indices = np.concatenate([tables.bounds[:-1], *lookups])
     if tables.bounds[-1] > MAX_SCAN_RATIO * len(indices):
@@ -27,7 +30,7 @@ def find_rows(tables: SparseEmbeddings, samples: Iterable[Array]) -> Array:
 
 
 def reindex(tables: SparseEmbeddings, rows: Array, x: Array) -> Array:
-    """Return a copy of x (N, width) whose indices refer to tables that hold only the sorted global `rows`."""
+    """Return a copy of x (N, width) with its embedding indices renumbered for tables reduced to the sorted `rows`."""
     result, starts = x.copy(), np.searchsorted(rows, tables.bounds)
     for number, bags in _read_lookups(tables, x):
         table, kept = tables.tables[number], rows[starts[number] : starts[number + 1]] - tables.bounds[number]
@@ -43,7 +46,7 @@ def reindex(tables: SparseEmbeddings, rows: Array, x: Array) -> Array:
 
 
 def _read_lookups(tables: SparseEmbeddings, x: Array) -> Iterator[tuple[int, Bags]]:
-    """Yield the number of each table, and the validated indices that x (N, width) looks up in it."""
+    """For each embedding table, yield its position and the validated row indices that x (N, width) looks up."""
     for number, table in enumerate(tables.tables):
         bags = Bags.from_cells(x[:, table.entries].reshape(-1))
         bags.check_indices(table.size)

@@ -26,7 +26,7 @@ CUT = "[rows]"  # key suffix of arrays that contain only the modified rows
 
 @dataclass(frozen=True, eq=False)
 class EmbeddingRowSelection:
-    """A selection of embedding rows plus all dense parameters.
+    """Selected rows of the embedding tables, together with all non-embedding parameters.
 
     Unlike `WorkingSet`, this class needs no model, so the checkpoint reader can use it.
 
@@ -54,7 +54,7 @@ class EmbeddingRowSelection:
         return result
 
     def put(self, own: Mapping[str, Array], whole: Mapping[str, Array]) -> dict[str, Array]:
-        """Write the result of `take` into the full arrays of an earlier state, in place, and return them.
+        """Write the selected rows back into a full training state's arrays in place, and return the arrays.
 
         Raises:
             KeyError: If the earlier state lacks an array.
@@ -135,5 +135,5 @@ class DirtyRowTracker:
         return self.of(np.flatnonzero(self._marks)) if known else None
 
     def of(self, rows: Array) -> EmbeddingRowSelection:
-        """Build the `EmbeddingRowSelection` selection for the given global row indices."""
+        """Build an `EmbeddingRowSelection` from row indices that run across all embedding tables."""
         return replace(self._empty, rows=rows)

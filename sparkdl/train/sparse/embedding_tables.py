@@ -26,7 +26,7 @@ SHARE = 0.5  # smallest fraction of the trainable parameters that sparse tables 
 
 
 class SparseEmbedding(NamedTuple):
-    """Embedding parameters of shape (size, ...) that are indexed by the same input positions."""
+    """A group of embedding matrices of shape (size, ...) that are looked up with the same input columns."""
 
     names: tuple[str, ...]
     entries: tuple[int, ...]
@@ -81,8 +81,8 @@ class SparseEmbeddings:
         if invalid.any():
             row, at = np.argwhere(invalid)[0]
             raise InvalidValueError(
-                f"{self.names[at]} has rows 0..{self._sizes[at] - 1}; got index {values[row, at]:g}. Map the values "
-                "first, or make the table larger."
+                f"{self.names[at]} has rows 0..{self._sizes[at] - 1}; got index {values[row, at]:g}. "
+                "Embedding indices must be integers in that range. Encode the values or enlarge the embedding table."
             )
         indices += self.firsts
         return indices
@@ -103,17 +103,17 @@ class SparseEmbeddings:
 
     @cached_property
     def owners(self) -> Array:
-        """Number of the embedding table (E,) that each index position refers to."""
+        """For each of the E input columns that hold embedding indices, the number of its embedding table."""
         return np.repeat(np.arange(len(self.tables)), [len(table.entries) for table in self.tables])
 
     @cached_property
     def firsts(self) -> Array:
-        """Global row offset (E,) of the embedding table that each index position refers to."""
+        """For each embedding index column of the input, the start of its table in the concatenated tables."""
         return self.bounds[:-1][self.owners]
 
     @cached_property
     def names(self) -> tuple[str, ...]:
-        """Name of the parameter that each index position refers to, for error messages."""
+        """For each embedding index column of the input, the parameter name to use in error messages."""
         return tuple(self.tables[i].names[0] for i in self.owners)
 
     @cached_property

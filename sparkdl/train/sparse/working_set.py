@@ -34,7 +34,7 @@ MAX_GATHERED = 2_000_000  # with more dense parameters, copying them costs more 
 
 @dataclass(frozen=True, eq=False)
 class WorkingSet:
-    """A sub-model made of selected embedding rows and all dense parameters.
+    """A reduced model with only the embedding rows that a step uses, plus all non-embedding parameters.
 
     Args:
         whole: The full model.
@@ -48,13 +48,13 @@ class WorkingSet:
 
     @classmethod
     def of(cls, whole: Model, tables: SparseEmbeddings, samples: Iterable[Array]) -> WorkingSet:
-        """Build the working set of the embedding rows that `samples` look up."""
+        """Build a reduced model that keeps only the embedding rows that the samples look up."""
         samples = list(samples)
         has_bags = any(x.dtype == object for x in samples)
         return cls(whole, tables, find_rows(tables, samples) if has_bags else tables.rows(samples))
 
     def joined(self, rows: Sequence[Array]) -> WorkingSet:
-        """Return the union of this working set and further arrays of row indices."""
+        """Return a copy that also includes the given embedding rows."""
         return WorkingSet(self.whole, self.tables, reduce(np.union1d, rows, self.rows))
 
     @cached_property
@@ -68,7 +68,7 @@ class WorkingSet:
         return self.model.layout
 
     def samples(self, x: Array) -> Array:
-        """Convert the embedding indices in x (N, ...) from the full tables to the working set."""
+        """Renumber the embedding indices in x (N, ...) to refer to the selected rows instead of the full tables."""
         tables = self.tables
         if x.dtype == object:
             return reindex(tables, self.rows, x)
@@ -89,7 +89,7 @@ class WorkingSet:
         return own
 
     def put(self, own: Array, whole: Array) -> None:
-        """Scatter a working-set vector back into the full vector, in place."""
+        """Write the selected embedding rows and all non-embedding values back into a full-model vector, in place."""
         for local, full, rows in self._views(own, whole):
             full[... if rows is None else rows] = local
 
@@ -145,11 +145,11 @@ class WorkingSet:
         run.opt_state["t"] += 1
 
     def common(self, vec: Array) -> Array:
-        """Copy the dense entries of a working-set vector, including any values after the parameters."""
+        """Copy all values of the vector that do not belong to a sparse embedding table."""
         return np.concatenate([*(vec[place] for place in self._dense_slices), vec[self.layout.size :]])
 
     def set_dense_entries(self, vec: Array, values: Array) -> None:
-        """Overwrite the dense entries of a working-set vector, in place."""
+        """Overwrite all values of the vector that do not belong to a sparse embedding table, in place."""
         at = 0
         for place in (*self._dense_slices, slice(self.layout.size, len(vec))):
             count = place.stop - place.start
@@ -157,7 +157,7 @@ class WorkingSet:
             at += count
 
     def entries(self, vec: Array, at: Array) -> Array:
-        """Concatenate the embedding rows of `vec` at the sorted positions `at` within `rows`."""
+        """Return the values of some embedding rows as a flat array. `at` holds sorted indices into `self.rows`."""
         return np.concatenate([table[places].reshape(-1) for table, places in self._tables(vec, at)])
 
     def count(self, at: Array) -> int:
@@ -184,11 +184,11 @@ class WorkingSet:
             start += count
 
     def sum(self, a: PartialResult, b: PartialResult) -> PartialResult:
-        """Add two sparse partial results whose rows are subsets of this working set."""
+        """Add two workers' sparse gradients, each of which covers a subset of the selected embedding rows."""
         return self._expand(a).plus(self._expand(b))
 
     def _expand(self, part: PartialResult) -> PartialResult:
-        """Expand a sparse partial result to this working set, with zeros for the missing rows."""
+        """Pad a sparse gradient with zeros so that it covers all selected embedding rows."""
         assert part.rows is not None
         if len(part.rows) == len(self.rows):
             return part
@@ -209,7 +209,7 @@ class WorkingSet:
         return np.searchsorted(self.rows, self.tables.bounds)
 
     def _tables(self, vec: Array, at: Array) -> Iterator[tuple[Array, Array]]:
-        """Yield each embedding parameter as a view of `vec`, with the table-local positions of `at`."""
+        """Yield a view of each embedding matrix in the vector, with the requested row indices within that matrix."""
         ends = np.searchsorted(at, self._starts)
         for table, start, (a, b) in zip(self.tables.tables, self._starts, pairwise(ends), strict=False):
             for name in table.names:
@@ -217,7 +217,7 @@ class WorkingSet:
 
     @cached_property
     def _segments(self) -> dict[str, Segment]:
-        """Segments of the working set's layout by parameter name."""
+        """The index range of each parameter in the reduced model's flat vector, by name."""
         return {segment.name: segment for segment in self.layout.segments}
 
     @cached_property
@@ -234,7 +234,7 @@ class WorkingSet:
 
     @cached_property
     def _copy_plan(self) -> list[tuple[Segment, Segment, Array | None]]:
-        """Triples (working-set segment, full-model segment, rows); adjacent dense segments are merged."""
+        """The ranges to copy between the reduced and the full model, as (reduced range, full range, rows)."""
         runs: list[tuple[Segment, Segment, Array | None]] = []
         for local, full in zip(self.layout.segments, self.whole.layout.segments, strict=True):
             rows = self._rows_of.get(local.name)
@@ -245,7 +245,10 @@ class WorkingSet:
         return runs
 
     def _views(self, own: Array, whole: Array) -> Iterator[tuple[Array, Array, Array | None]]:
-        """Yield matching views of a working-set vector and a full vector. Optimizer state has no buffers."""
+        """Yield each parameter's views in the reduced model's vector and in the full model's vector.
+
+        Optimizer state vectors have no entries for buffers such as BatchNorm statistics.
+        """
         for local, full, rows in self._copy_plan:
             if local.stop <= own.size:
                 yield _view(own, local), _view(whole, full), rows

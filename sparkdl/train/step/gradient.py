@@ -62,7 +62,7 @@ class ShardBatchIndex:
         return self._batches[step * k : min((step + 1) * k, task.plan.steps)]
 
     def mixture(self, index: Array, epoch: int) -> MixupCoefficients | None:
-        """Draw the mixup coefficients of the rows `index` for an epoch, or return None if mixup is off."""
+        """Draw an epoch's mixup coefficients for the given row indices. Return None if mixup is off."""
         alpha, seed = self._task.training.mixup, self._task.training.seed
         return None if alpha is None else draw_mixture(alpha, seed, epoch, self.offset + index)
 
@@ -164,7 +164,7 @@ class ShardWorker:
         return PartialResult(vec.values, acc, data_s, profile, time.perf_counter() - step_started, rows=embedding_rows)
 
     def profile(self) -> Profile | None:
-        """Return a new profile if profiling is enabled or a periodic sample is due, otherwise None."""
+        """Return a new `Profile` if this step should be timed, and None otherwise."""
         now = time.perf_counter()
         if now >= self._next_profile_at:
             self._next_profile_at = now + PROFILE_INTERVAL_S
@@ -184,7 +184,7 @@ class ShardWorker:
         return working.take(params, out=self._gathered)
 
     def sums(self, params: Array, epoch: int, step: int) -> PartialResult:
-        """Compute one update's sums like `gradient`, restricted to the sparse embedding rows that it uses."""
+        """Compute one step's gradient and metric sums, keeping only the embedding rows that the step looks up."""
         working = self.read_ahead(epoch, step)
         return self.gradient(params if working is None else self.gather(working, params), epoch, step, working=working)
 

@@ -28,7 +28,10 @@ class MixupCoefficients:
         return mixed
 
     def loss(self, loss: Loss, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
-        """Return the loss sum, weight sum and gradient of share l(z, y) + (1 - share) l(z, y[partner])."""
+        """Return the mixup loss sum, the sample weight sum and the gradient with respect to the outputs z.
+
+        The loss of a row is `share * loss(z, y) + (1 - share) * loss(z, y[partner])`.
+        """
         w = np.ones(len(z)) if w is None else w
         own, own_weight, dz = loss(z, y, w * self.share)
         other, other_weight, dz_other = loss(z, y[self.partner], w[self.partner] * (1 - self.share))

@@ -64,7 +64,7 @@ class PartialResult(NamedTuple):
 
     @classmethod
     def measured(cls, number: int, make: Callable[[], PartialResult]) -> PartialResult:
-        """Call `make` and attach its resource usage to the result, under shard index `number`."""
+        """Compute a shard's result by calling `make()`, and attach the time and memory that the call used."""
         began, cpu_s = time.perf_counter(), time.process_time()
         part = make()
         spent = Usage.of_process(part.data_s, time.perf_counter() - began - part.data_s)

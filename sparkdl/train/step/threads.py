@@ -96,7 +96,10 @@ class Threads:
         return map(function, items) if self._pool is None else self._pool.map(function, items)
 
     def _should_split(self, model: Model, rows: int, passes: int) -> bool:
-        """Return whether splitting the batch is faster, and if so limit BLAS to one core. Backward is 2 `passes`."""
+        """Return whether splitting the batch across threads is faster. If so, limit BLAS to one thread.
+
+        `passes` is the amount of work in forward passes. A backward pass counts as two.
+        """
         if model.net is not self._net:
             self._net, self._work = model.net, model.net.cost(model.in_shape).work
         work = passes * rows * self._work

@@ -18,7 +18,7 @@ LOSS, WEIGHT, ROWS, STOP_REQUESTS, NUM_SCALARS = range(5)
 
 @dataclass(frozen=True)
 class StepVector:
-    """The sums of one update in one flat array, so that a single message can reduce them across workers.
+    """A step's gradients, BatchNorm statistics and loss in one flat array, so that one allreduce sums them all.
 
     Attributes:
         values: Array (size + 4,) in the parameters' dtype: [gradient sums | rows x next buffer values | loss, weight,
@@ -64,7 +64,7 @@ class StepVector:
 
     @property
     def buffers_and_totals(self) -> Array:
-        """View of the buffer sums and the four trailing scalars."""
+        """View of everything after the gradient: buffer sums, loss, sample weight, rows and stop requests."""
         return self.values[self.trainable :]
 
     @property
@@ -96,7 +96,10 @@ class StepVector:
         self.values[self.size + STOP_REQUESTS] = requested
 
     def mean(self, sums: Array | None = None) -> Array:
-        """Divide the gradient, or `sums`, by the total weight in place and return it. A zero weight is skipped."""
+        """Divide the summed gradient by the total sample weight in place, and return the result.
+
+        If `sums` is given, that array is divided instead. Nothing is divided if the weight is zero.
+        """
         sums = self.gradient if sums is None else sums
         if self.weight > 0:
             sums /= self.weight

@@ -33,7 +33,7 @@ T = TypeVar("T")
 
 
 class SparkBackend(BaseSparkBackend):
-    """Run jobs over the persisted RDD of a fit's shard handles."""
+    """Runs training jobs in a classic Spark session, over a persisted RDD with one entry per data shard."""
 
     def __init__(self, spark: SparkSession) -> None:
         super().__init__(spark)

@@ -30,7 +30,9 @@ _watching: WeakSet[BlockedJobs] = WeakSet()  # one per running fit, kept alive b
 
 
 class BlockedJobs:
-    """Watch the Spark jobs that callbacks start on this thread, until `over` is set.
+    """Detects and cancels callbacks' Spark jobs that cannot start because the workers hold all task slots.
+
+    It watches the jobs of the current thread until the event `over` is set.
 
     A job that gets no slot for `WAIT_S` is cancelled if it is deadlocked: the only running tasks are `workers` of fits
     that are themselves waiting for a callback. With `dynamic` allocation, it also gets time for a new executor.

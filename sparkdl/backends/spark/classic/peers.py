@@ -17,7 +17,7 @@ __all__ = ["SparkPeers"]
 
 
 class SparkPeers(PeerJob):
-    """A job of ranks over the RDD of shard handles."""
+    """A Spark job that runs one training rank per data shard, in a classic (non-Connect) session."""
 
     def __init__(self, rdd: RDD[Handle], task: RankTask, writes_shards: bool) -> None:
         super().__init__(task, writes_shards, InheritableThread)

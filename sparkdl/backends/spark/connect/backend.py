@@ -60,7 +60,7 @@ UNITS = "bkmgtp"  # each 1024 of the one before
 
 
 class ConnectBackend(BaseSparkBackend):
-    """Run jobs over the checkpointed DataFrame of a fit's shard handles."""
+    """Runs training jobs through Spark Connect, over a checkpointed DataFrame with one row per data shard."""
 
     def __init__(self, spark: SparkSession) -> None:
         check_connect()

@@ -101,7 +101,7 @@ class ConnectJobs:
 
 
 class ConnectPeers(PeerJob):
-    """A job of ranks over the DataFrame of shard handles.
+    """A Spark Connect job that runs one training rank per data shard.
 
     If the server reports progress, a barrier stage that gets no slots within `START_S` fails, and a callback's job that
     gets no slot is cancelled.

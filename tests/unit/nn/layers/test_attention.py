@@ -295,7 +295,10 @@ def test_learned_positions_are_added_and_learn() -> None:
     ("make", "message"),
     [
         (lambda: MultiHeadAttention(0), "heads must be an integer of at least 1"),
-        (lambda: MultiHeadAttention(3).out_shape((T, D)), r"width D must be a multiple of heads; samples are \(6, 8\)"),
+        (
+            lambda: MultiHeadAttention(3).out_shape((T, D)),
+            r"width D must be a multiple of heads; got input shape \(6, 8\)",
+        ),
         (lambda: MultiHeadAttention(2).out_shape((D,)), r"expects samples of shape \(T, C\)"),
         (
             lambda: MultiHeadAttention(2).forward(subject(MultiHeadAttention(2)), np.ones((1, T, 6)), Ctx()),

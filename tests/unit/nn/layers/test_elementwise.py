@@ -96,7 +96,7 @@ def test_repeated_take_indices_accumulate_gradient() -> None:
         (lambda: Reduce("median", 0), (), "how must be one of 'mean', 'sum'"),
         (lambda: Reduce("mean", (0, 0)), (), "named once each"),
         (lambda: Reduce("mean", 1), (3,), "have no axis 1"),
-        (lambda: Expand((2, 3)), (2,), r"repeats along axes of length 1; samples are \(2,\)"),
+        (lambda: Expand((2, 3)), (2,), r"repeats along axes of length 1; got input shape \(2,\)"),
         (lambda: Parameter((0,)), (), "integers of at least 1"),
         (lambda: PReLU(), (), r"samples of shape \(\.\.\., C\)"),
         (

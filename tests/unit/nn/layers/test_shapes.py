@@ -137,5 +137,5 @@ def test_permute_reorders_axes() -> None:
 def test_permute_names_each_axis_once(order: Any) -> None:
     with pytest.raises(ValueError, match="must name each axis of a sample once"):
         Permute(order)
-    with pytest.raises(ValueError, match=r"Permute\(\(1, 0\)\) expects 2 axes; samples are \(2, 2, 2\)"):
+    with pytest.raises(ValueError, match=r"Permute\(\(1, 0\)\) expects 2 axes; got input shape \(2, 2, 2\)"):
         Permute((1, 0)).out_shape((2, 2, 2))

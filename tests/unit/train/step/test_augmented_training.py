@@ -41,7 +41,7 @@ def test_identity_augmentation_does_not_change_weights() -> None:
 
 def test_augmentation_rejects_non_image_data() -> None:
     table = pa.table({"pixels": [[1.0, 2.0]] * 4, "label": [0, 1, 0, 1]})
-    with pytest.raises(ConfigError, match=r"training.augment is for images \(H, W, C\); samples have shape \(2,\)"):
+    with pytest.raises(ConfigError, match=r"training.augment requires images \(H, W, C\); samples have shape \(2,\)"):
         fit(table, Dense(2), DataSpec(("pixels",), "label"), training=Training(augment=(Flip(),)))
 
 
